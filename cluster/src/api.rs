@@ -9,8 +9,8 @@ use crate::ownership::GroupOwnership;
 use crate::readiness::Readiness;
 use crate::time::Instant;
 
-/// The deadlines, on this node's clock, until which this node may answer ARP/ND, forward traffic
-/// and advertise routes for one VIP group.
+/// This node's lease for one VIP group. It holds three deadlines on the local clock: one each for
+/// answering ARP/ND, forwarding traffic and advertising routes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseUpdate {
     /// The ownership epoch of the group.
@@ -36,9 +36,8 @@ pub trait DataPath: Send + Sync {
     /// Announces the group's addresses. Called after `set_lease` each time this node becomes the
     /// owner, and again when a network partition heals.
     fn announce_vips(&self, group: GroupId);
-    /// Returns the Raft log index of the cluster state from which the installed forwarding tables
-    /// were derived. A node serves a VIP group only after it has installed tables that include its
-    /// assignment as the group's owner.
+    /// Returns the Raft log index that the installed forwarding tables reflect. A new owner serves
+    /// a VIP group only after this index has reached the entry that made it the owner.
     fn installed_tables_log_index(&self) -> u64;
     /// Returns the nodes that have all tracked connections of this node's groups, except for
     /// changes in flight. A graceful handover goes to one of them. `None` means that this data path
@@ -46,9 +45,9 @@ pub trait DataPath: Send + Sync {
     fn synced_standbys(&self) -> Option<Vec<NodeId>> {
         None
     }
-    /// Returns the VIP groups for which this node has received all tracked connections, each with
-    /// the epoch of the owner that sent them. A restart loses all tracked connections, including
-    /// those of the node's own groups.
+    /// Returns the VIP groups whose tracked connections have been fully synchronised to this node.
+    /// Each group comes with the epoch of the owner that sent the connections. A restart loses all
+    /// tracked connections, even those of the node's own groups.
     fn groups_with_synced_flows(&self) -> Vec<GroupOwnership> {
         Vec::new()
     }
@@ -57,8 +56,8 @@ pub trait DataPath: Send + Sync {
     fn flow_sync_source_nodes(&self) -> Option<Vec<NodeId>> {
         None
     }
-    /// Returns the groups whose addresses the network has not yet moved to the new owner. The
-    /// previous owner keeps forwarding for them. The list is empty if addresses move by ARP/ND
+    /// Returns the VIP groups whose traffic the network still routes to the previous owner after a
+    /// handover. That node keeps forwarding the traffic. The list is empty if VIPs move by ARP/ND
     /// announcement.
     fn groups_awaiting_vip_move(&self) -> Vec<GroupId> {
         Vec::new()
@@ -77,8 +76,8 @@ pub struct SelfHealth {
     /// The reason why the node cannot own a VIP group, as shown in the status. Empty if the node is
     /// eligible.
     pub ineligible_reason: String,
-    /// Whether the interface of the service network is up. Older releases, which support at most
-    /// one inside network, always report `false`.
+    /// Whether the interface of the client-facing (service) network is up. Older releases always
+    /// report `false`; they support at most one backend-facing (inside) network.
     pub service_link_up: bool,
     /// The node's readiness for each group. It is reported separately from the other fields, and is
     /// `None` if the node is a witness or runs release 0.4.0 or earlier.

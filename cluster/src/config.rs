@@ -24,7 +24,7 @@ pub struct Config {
     pub process_instance_id: u64,
     /// Seed for the random election timeouts.
     pub election_seed: u64,
-    /// A random number that becomes part of this node's Raft id if the node has to create a new
+    /// A random number for this node's Raft id. It is used only if the node has to create a new
     /// Raft store.
     pub raft_id_incarnation: u64,
     /// How a pair without a witness behaves when the two balancers lose contact.

@@ -78,14 +78,14 @@ pub struct OwnershipDirector {
     leaving_nodes: BTreeSet<NodeId>,
     /// The newest proposal for each group, and when it was made.
     last_proposals: BTreeMap<GroupId, (OwnershipProposal, Instant)>,
-    /// For each node, the time at which the leader last proposed to end that node's address
-    /// reservations. An address that leaves a group stays reserved while its former owner may still
-    /// answer for it.
+    /// For each node, when the leader last proposed to free the addresses reserved for it. An
+    /// address that is removed from a VIP group stays reserved while its former owner may still
+    /// answer ARP/ND for it.
     address_release_proposed_at: BTreeMap<NodeId, Instant>,
     /// The applied log index, sampled once per second over the last few seconds.
     applied_index_history: VecDeque<(Instant, u64)>,
-    /// The owner and epoch of each group when last checked. They have been unchanged since
-    /// `owners_stable_since`.
+    /// The owner and epoch of each VIP group at the last check. `owners_stable_since` records when
+    /// this list last changed.
     owners: Vec<(GroupId, Option<NodeId>, u64)>,
     owners_stable_since: Option<Instant>,
     last_leader_transfer_at: Option<Instant>,
@@ -120,8 +120,8 @@ pub struct OwnershipDecision {
     pub reason: String,
 }
 
-/// A balancer whose data path works, and whose links are either all up or no worse than those of
-/// the other balancers.
+/// A balancer with a working data path. Its links are all up, or the other balancers have lost
+/// links too.
 #[derive(Clone, Copy, Debug)]
 struct OperationalNode {
     node: NodeId,
@@ -209,9 +209,9 @@ impl OwnershipDirector {
         out
     }
 
-    /// Returns the (group, owner) pairs for which the owner's failed health checks should not mark
-    /// backends down yet. Another balancer still reaches the backends, so the group may be about to
-    /// move.
+    /// Returns the (group, owner) pairs whose failed health checks must not mark backends down yet.
+    /// Another balancer still reaches those backends, so the fault may be on the owner and the
+    /// group may soon fail over.
     pub fn suspect_health_checks(&self, state: &State, now: Instant) -> BTreeSet<(GroupId, NodeId)> {
         self.readiness_owner_selector.suspect_health_checks(state, now)
     }
@@ -317,9 +317,9 @@ impl OwnershipDirector {
             .map_or(0, |(_, index)| *index)
     }
 
-    /// Returns the balancers that could own a group. This node comes first, because it can start
-    /// serving soonest. The second list contains the balancers that are excluded only because they
-    /// are drained.
+    /// Returns two lists of balancers. The first has those that could own a VIP group, starting
+    /// with this node because it can serve soonest. The second has those that would qualify if they
+    /// were not drained.
     fn operational_nodes(
         &self,
         state: &State,
@@ -407,7 +407,8 @@ impl OwnershipDirector {
         self.gateway_reachability.values().any(|(reaches_gateway, _)| *reaches_gateway)
     }
 
-    /// Returns whether a node with this health serves traffic as well as any other node could.
+    /// Returns whether a node with this health is good enough to serve traffic. A lost backend link
+    /// or an unreachable gateway is tolerated if all balancers have the same fault.
     fn is_healthy_enough_to_serve(&self, health: &SelfHealth) -> bool {
         let serves = if self.all_nodes_lost_backend_link {
             health.is_reachable_by_clients()
@@ -551,8 +552,9 @@ impl OwnershipDirector {
             if c.node == lease_core.raft_id().node() {
                 return lease_core.groups_with_synced_flows().any(|g| g == group.id);
             }
-            // The peer's claim to have the group's flows applies to the current owner only if the
-            // peer has applied the log entry that assigned the group to that owner.
+            // The peer reports that it has the group's flows, but it may mean those of an earlier
+            // owner. Trust the report only if the peer has applied the log entry that assigned the
+            // current owner.
             lease_core.peer(c.node).is_some_and(|p| {
                 p.applied_index >= group.assigned_index && p.groups_with_synced_flows.contains(&group.id)
             })

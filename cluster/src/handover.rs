@@ -37,9 +37,9 @@ pub(crate) struct PendingHandovers {
 }
 
 impl PendingHandovers {
-    /// Returns whether the handover of `group`, currently owned under `epoch`, to node `to` must
-    /// wait. `followers` lists the nodes that have the owner's flows, and is `None` if the owner
-    /// tracks or reports none.
+    /// Returns whether the handover of `group` must wait for node `to` to receive the owner's
+    /// flows. `epoch` is the current ownership epoch. `followers` lists the nodes that have the
+    /// flows; it is `None` if the owner tracks or reports none.
     pub(crate) fn must_wait(
         &mut self,
         (group, epoch): (GroupId, u64),

@@ -35,9 +35,10 @@ use crate::timing::Timing;
 /// How long a new process waits for its peer's first heartbeat. Machines that are powered on
 /// together can finish booting several seconds apart.
 pub const PEER_BOOT_TIMEOUT: Duration = Duration::from_secs(5);
-/// For this long after a peer's last heartbeat, a notification of its exit lets the surviving node
-/// take over without probing the service network. The time is shorter than [`PEER_BOOT_TIMEOUT`],
-/// so a restarted peer cannot own a group yet, and a very late notification is harmless.
+/// How long after a peer's last heartbeat the notification of its exit stays valid. During this
+/// time, the surviving node can take over without probing the service network. The time is shorter
+/// than [`PEER_BOOT_TIMEOUT`], so a restarted peer cannot own a group yet, and a very late
+/// notification is harmless.
 pub const DEATH_NOTICE_VALIDITY: Duration = Duration::from_millis(2500);
 /// Maximum age of a probe result on which a decision may be based.
 pub const MAX_NETWORK_PROBE_AGE: Duration = Duration::from_secs(1);
@@ -82,8 +83,8 @@ pub struct OrphanedChanges {
     pub surviving_node: NodeId,
     /// The ID of the log history (timeline) that continues after the partition.
     pub surviving_timeline: u64,
-    /// The newest configuration revision that the two diverged Raft logs share, according to this
-    /// node's log. It is `None` if this node was not in standalone mode and so cannot tell.
+    /// The last configuration revision before the two Raft logs diverged, according to this node's
+    /// log. It is `None` if this node was not in standalone mode and so cannot tell.
     pub base_revision: Option<u64>,
     /// The configuration changes after `base_revision`, oldest first. Empty if only administrative
     /// states were changed.
@@ -103,19 +104,20 @@ pub fn network_probe_delay(timing: &Timing) -> Duration {
     timing.min_election_timeout
 }
 
-/// Returns how long one probe waits for responses. Within fixed limits, this is the rest of the
-/// time until the peer counts as lost.
+/// Returns how long a probe of the service network waits for responses. The probe lasts until the
+/// peer loss timeout expires, clamped to a minimum and a maximum duration.
 pub fn network_probe_duration(timing: &Timing) -> Duration {
     (peer_loss_timeout(timing).saturating_sub(network_probe_delay(timing)))
         .clamp(MIN_PROBE_DURATION, MAX_PROBE_DURATION)
 }
 
-/// Returns the first Raft term above `term` in which a node may enter standalone mode. `place` is
-/// the node's zero-based rank by id among `nodes` voters. Different nodes never get the same term.
-/// In a pair, the node with the lower id gets the even terms.
+/// Returns the next Raft term after `term` that is reserved for this node to enter standalone mode.
+/// Terms are assigned round robin, so no two nodes get the same term. `place` is the node's
+/// zero-based rank by id among `nodes` voters. In a pair, the node with the lower id gets the even
+/// terms.
 pub fn next_standalone_raft_term(term: u64, place: u64, nodes: u64) -> u64 {
-    // The distance between the terms in which a node may enter standalone mode must be even,
-    // because a standalone node uses only even terms or only odd terms.
+    // Round the cycle length up to an even number. A node in standalone mode must use either only
+    // even or only odd Raft terms.
     let cycle = nodes.next_multiple_of(2).max(2);
     let next = term + 1;
     next + (place + cycle - next % cycle) % cycle

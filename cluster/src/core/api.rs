@@ -28,8 +28,9 @@ pub enum RaftTransport {
     /// A gRPC stream, used for Raft log entries and snapshots. If delivery fails, call
     /// [`super::RaftCore::handle_peer_unreachable`].
     Stream,
-    /// Both a UDP datagram and the gRPC stream, used for short log entries and their
-    /// acknowledgements. The datagram usually arrives first, and the stream covers its loss.
+    /// The message is sent twice: as a UDP datagram and on the gRPC stream. The datagram usually
+    /// arrives first, and the stream delivers the message if the datagram is lost. Short log
+    /// entries and their acknowledgements are sent this way.
     DatagramAndStream,
 }
 

@@ -47,7 +47,8 @@ impl Campaign {
             return None;
         }
         if lease_core.is_only_node() || solo.campaign_immediately {
-            // No other node can be the leader, so there is no heartbeat to wait for.
+            // No other node can be the leader, so start the election without waiting for a leader's
+            // heartbeat to time out.
             return Some(
                 self.election_timer.started_at().saturating_add(replica.config.timing.heartbeat_interval / 4),
             );
@@ -126,9 +127,10 @@ impl Campaign {
         }
     }
 
-    /// Returns whether this node's leases will last through the election that the leader of `term`
-    /// has asked it to start. Leases are not renewed while the node is a candidate, so it may wait
-    /// for a renewal first. After four heartbeat intervals, it starts the election regardless.
+    /// Returns whether this node's leases have enough time left for an election. The leader of
+    /// `term` has asked this node to take over, but a candidate's leases are not renewed, so the
+    /// node may wait for one more renewal. After four heartbeat intervals, it starts the election
+    /// regardless.
     fn leases_outlast_campaign(&mut self, replica: &Replica, term: u64, lease_core: &LeaseCore) -> bool {
         let (now, timing) = (replica.now.monotonic, &replica.config.timing);
         let since = self.vote_tracker.record_takeover_request(term, now);
@@ -177,7 +179,8 @@ impl Campaign {
         }
         let heard = lease_core.leader_heartbeat_at();
         if lease_core.is_stepping_down() && replica.conf_state.voters.len() > 1 {
-            // A node that is shutting down would have to be replaced as leader right away.
+            // Do not start an election while shutting down. If this node won, the cluster would
+            // need another leader right away.
             self.election_timer.reset(now);
             return;
         }

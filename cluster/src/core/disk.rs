@@ -19,8 +19,8 @@ pub(super) struct PendingWrites {
     pub(super) last_persisted_seq: u64,
     /// Sequence number of the newest write that changed the term or vote.
     last_vote_write_seq: u64,
-    /// Each pending write's sequence number, with the number of the `raft::Ready` batch that the
-    /// write persists.
+    /// The disk writes in progress. Each element holds the write's sequence number and the number
+    /// of the `raft::Ready` batch that it stores.
     in_flight_writes: VecDeque<(u64, u64)>,
     held_messages: VecDeque<(u64, Message)>,
     /// Whether the store has failed and accepts no more writes.
@@ -54,8 +54,8 @@ impl PendingWrites {
         self.last_persisted_seq < self.last_vote_write_seq
     }
 
-    /// Registers a `raft::Ready` batch that needs no disk write. Returns `true` if it is complete
-    /// immediately, because no earlier write is pending.
+    /// Registers a `raft::Ready` batch that needs no disk write. Returns `true` if no earlier write
+    /// is pending. Otherwise the batch completes together with the last pending write.
     pub(super) fn register_batch_without_write(&mut self, ready: u64) -> bool {
         match self.in_flight_writes.back_mut() {
             Some(last) => {

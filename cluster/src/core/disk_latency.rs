@@ -10,8 +10,7 @@ use crate::time::Instant;
 /// How long a leader that is shutting down waits for the disks to become fast enough for a
 /// leadership transfer without an outage. This is shorter than the timeout for a clean shutdown.
 const FAST_DISK_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a disk latency measurement stays valid. This is also the delay before a slow disk is
-/// measured again.
+/// How long a disk latency measurement stays valid. A slow disk is measured again after this time.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most recent measurement of write latency.
@@ -46,9 +45,9 @@ impl DiskLatencyProbe {
         }
     }
 
-    /// Evaluates the current measurement. `is_shutting_down` is true if the leader is shutting down
-    /// and cannot wait indefinitely. `is_written` reports whether every live voter has stored a
-    /// given entry.
+    /// Decides whether the disks are fast enough for a leadership transfer. `is_shutting_down` is
+    /// true if the leader cannot wait indefinitely because it is shutting down. `is_written`
+    /// reports whether every live voter has stored a given log entry.
     pub(super) fn evaluate_measurement(
         &mut self,
         is_shutting_down: bool,
@@ -64,8 +63,8 @@ impl DiskLatencyProbe {
         if self.latency.is_none() && is_written(entry) {
             self.latency = Some(now.duration_since(self.started_at));
         }
-        // A disk latency measurement is valid for one interval. A low latency permits a leadership
-        // transfer only during that interval, and a high latency is measured again only after it.
+        // A disk latency measurement expires after `MEASUREMENT_INTERVAL`. Until then, a low
+        // latency permits a leadership transfer, and a slow disk is not measured again.
         let is_fresh = now.duration_since(self.started_at) < MEASUREMENT_INTERVAL;
         match self.latency {
             Some(took) if is_fresh && took <= lease / 4 => DiskProbeOutcome::FastEnough,

@@ -17,9 +17,8 @@ use crate::time::Instant;
 /// proposes that state again.
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The maximum time that new backend health states are held back until the previous batch is
-/// applied. Batching pays off, because a log entry costs about the same for one backend as for a
-/// thousand.
+/// The leader batches changes of backend health while its previous Raft proposal is pending, for at
+/// most this time. A log entry costs about the same for one backend as for a thousand.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// The applied and the proposed health states of all backends.
@@ -27,7 +26,8 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 pub(super) struct HealthStateTracker {
     /// The group and the applied health state of each backend that has a health check.
     applied_states: BTreeMap<BackendId, (GroupId, Health)>,
-    /// The services from which the applied health states were taken.
+    /// The services as they were at the last update of `applied_states`. They are kept to detect
+    /// which services have changed.
     last_applied_services: BTreeMap<ServiceId, Arc<ServiceState>>,
     pending_proposals: BTreeMap<BackendId, PendingProposal>,
     /// Log index and time of the newest proposal.

@@ -29,8 +29,9 @@ pub(super) struct InitialHealthBatcher {
 }
 
 impl InitialHealthBatcher {
-    /// Returns the backends in `due` whose health states should be held back. The leader calls this
-    /// after every event, so it examines only the services of those backends.
+    /// Returns the backends in `due` whose first health state should wait to be batched with the
+    /// rest of their service. Only the services of the backends in `due` are examined, because the
+    /// leader calls this after every event.
     pub(super) fn backends_to_hold(
         &mut self,
         state: &State,
@@ -99,7 +100,8 @@ impl ServiceIndex {
     }
 }
 
-/// Returns whether the service has health checks and none of its backends receives flows yet.
+/// Returns whether the service has health checks and all of its backends still have an effective
+/// weight of 0.
 fn has_no_usable_backend(service: &ServiceState) -> bool {
     service.has_health_check() && service.backends.iter().all(|b| service.weight(b) == 0)
 }
@@ -188,9 +190,9 @@ mod tests {
         check(&state.services);
     }
 
-    /// Regression test: the backends of a new service were marked up in two Raft commands. The
-    /// second command changed the Maglev table, so a third of the service's flows were known only
-    /// to the owner.
+    /// Regression test: the backends of a new service were marked up in two Raft commands instead
+    /// of one. The second command changed the Maglev table. For a third of the flows, only the
+    /// owner then knew the right backend.
     #[test]
     fn initial_health_batch_starts_no_weight_transition_and_later_results_are_not_delayed() {
         let mut state = test_cluster_state();

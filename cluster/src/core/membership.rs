@@ -16,8 +16,8 @@ use crate::raft::RaftId;
 use crate::state::{Change, Command, MAX_MEMBERS, Member};
 use crate::time::Instant;
 
-/// A Raft learner counts as caught up when it lacks at most this many log entries. It receives the
-/// rest during its promotion.
+/// A Raft learner can be promoted to voter when it is at most this many log entries behind. It
+/// receives the missing entries during the promotion.
 const MAX_PROMOTION_LAG: u64 = 16;
 /// How long a node must send heartbeats with a new store before its old Raft id is removed.
 const OLD_RAFT_ID_REMOVAL_DELAY: Duration = Duration::from_millis(500);
@@ -34,8 +34,8 @@ pub(super) struct Membership {
 impl Membership {
     /// Proposes the next membership change, if one is due. Only the leader calls this.
     pub(super) fn propose_next_change(&mut self, replica: &mut Replica, leadership: &mut Leadership) {
-        // Safety (membership rule): wait until the previous membership change is applied, and until
-        // every lease that depends on the previous set of voters has expired.
+        // Safety (membership rule): change the membership one step at a time. The previous change
+        // must be applied, and all leases from the previous set of voters must have expired.
         if replica.raft.raft.has_pending_conf()
             || replica.applied_state.index < leadership.term_start_index
             || replica.voters_changed_recently()
@@ -131,8 +131,8 @@ fn should_admit_peer(replica: &Replica, p: &PeerView) -> bool {
     is_join_requested || member || (configured && p.cluster_id == 0)
 }
 
-/// Returns a change that brings the replicated member list in line with the Raft configuration and
-/// the identities that the nodes report.
+/// Returns the next correction to the replicated member list. The list must match the Raft
+/// configuration, and the name, role and address that each node reports.
 fn next_member_list_update(replica: &Replica, present: &[PeerView]) -> Option<Change> {
     let members = &replica.applied_state.members;
     // Entering standalone mode drops the other nodes from the Raft configuration without a Raft

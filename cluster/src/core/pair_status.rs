@@ -1,4 +1,5 @@
-//! The status of the peers that this node would continue without if it entered standalone mode.
+//! The status of this node's peers. It shows whether this node could continue without them in
+//! standalone mode.
 
 use std::time::Duration;
 
@@ -14,10 +15,10 @@ pub struct PairStatus {
     /// Whether the cluster consists of exactly two balancers. In other clusters, only an operator
     /// can force standalone mode.
     pub is_pair: bool,
-    /// The peer or, if there are several, the peer whose heartbeat arrived last. The error explains
-    /// why this node cannot be forced into standalone mode.
+    /// The ID of the peer. If there are several peers, this is the one whose heartbeat arrived
+    /// last. An `Err` explains why an operator cannot force this node into standalone mode.
     pub peer: Result<NodeId, String>,
-    /// All nodes that this node would continue without if it entered standalone mode.
+    /// The nodes that would be dropped from the cluster if this node entered standalone mode.
     pub other_nodes: Vec<NodeId>,
     /// How long all other nodes have been unreachable on every path. `None` while heartbeats arrive
     /// or the timeout has not passed.
@@ -27,7 +28,8 @@ pub struct PairStatus {
 }
 
 impl PairStatus {
-    /// Returns the status of a node that is not part of a pair, for the reason `why`.
+    /// Returns the status of a node that is not part of a two-node cluster. `why` is the
+    /// explanation for the operator.
     pub fn unpaired(why: &str) -> PairStatus {
         let peer = Err(why.to_owned());
         PairStatus {

@@ -38,8 +38,8 @@ use crate::time::Instant;
 const SHUTDOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a proposed change that has not been applied yet is proposed again.
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// A rejoining node derives its new Raft id from the IDs of its old and its new log history
-/// (timeline). The old ID is shifted left by this many bits before the two are combined.
+/// The number of bits by which the ID of a discarded Raft log history is shifted left. A rejoining
+/// node combines the result with the ID of the new history to derive its new Raft id.
 const INCARNATION_SHIFT: u32 = 32;
 
 /// The state machine for Raft, ownership decisions and membership. See the [module
@@ -404,8 +404,8 @@ impl RaftCore {
         self.next_deadline_with_lock(&self.replica.lock_lease_core())
     }
 
-    /// Like [`RaftCore::next_deadline`], for a caller that already holds the lock on the lease
-    /// state.
+    /// Returns the same deadline as [`RaftCore::next_deadline`]. Use this variant if the caller has
+    /// already locked `lease_core`.
     pub fn next_deadline_with_lock(&self, lease_core: &LeaseCore) -> Instant {
         let replica = &self.replica;
         let next = if self.is_leader() {
@@ -556,8 +556,9 @@ impl RaftCore {
         if entries.is_empty() {
             return;
         }
-        // If a log entry already existed at startup, the timers that it started (such as a drain
-        // deadline) count from the wall clock time in that entry. All other timers start now.
+        // Log entries can start timers, such as a drain deadline. For an entry that was restored
+        // from disk, the timer counts from the entry's wall clock timestamp. For any other entry,
+        // it starts now.
         let restored = entries.first().is_some_and(|e| e.index <= self.replica.last_restored_index);
         let restored_wall_ms = restored.then_some(self.replica.now.unix_time_ms);
         let mut state = State::clone(&self.replica.applied_state);
@@ -619,8 +620,8 @@ impl RaftCore {
         out.extend(done.into_iter().map(|(ticket, result)| Output::RequestDone { ticket, result }));
     }
 
-    /// Passes the group assignments to [`LeaseCore`]. With `all`, also passes the health states and
-    /// the membership, which change less often.
+    /// Passes the owner of each VIP group to [`LeaseCore`]. If `all` is true, this also passes the
+    /// backend health states and the member list, which change less often.
     fn update_lease_core(&mut self, all: bool) {
         let replica = &self.replica;
         let state = &replica.applied_state;
@@ -672,8 +673,8 @@ impl RaftCore {
         lease_core.set_voters(voters);
     }
 
-    /// Updates the timers in the replicated state ([`Timers::update_from_state`]). Every node runs them, but
-    /// only the leader proposes the changes that are due when they expire.
+    /// Updates the timers that the replicated state defines ([`Timers::update_from_state`]). Every
+    /// node runs the timers. When one expires, only the leader proposes the resulting change.
     fn update_cluster_state_timers(&mut self, restored_wall_ms: Option<u64>) {
         let due = self.cluster_state_timers.update_from_state(
             &self.replica.applied_state,
@@ -728,9 +729,9 @@ impl RaftCore {
         let voters = self.voters().collect();
         self.standalone_tracker.campaign_immediately = false;
         self.replica.lock_lease_core().start_leading(term, voters, now);
-        // Send the new leader's first decisions together with the term's first log entry, so that
-        // both need only one round trip and one fsync. Otherwise `raft` would send that entry alone
-        // and wait for a response before it sends more.
+        // Send the new leader's first proposals in the same message as the first log entry of its
+        // term. This takes only one round trip and one fsync. Otherwise `raft` would send the first
+        // entry alone and wait for a response.
         self.run_leader_tasks();
         let raft = &mut self.replica.raft.raft;
         if raft.raft_log.last_index() > self.leadership.term_start_index {
@@ -889,7 +890,7 @@ impl RaftCore {
         self.replica.lock_lease_core().stop_leading();
     }
 
-    /// Starts the new log history (timeline) of standalone mode if its first write is now on disk.
+    /// Completes the switch to standalone mode once the first write of the new Raft log is on disk.
     fn begin_standalone_timeline(&mut self) {
         let Some(timeline) =
             self.standalone_tracker.take_persisted_timeline(self.replica.pending_writes.last_persisted_seq)

@@ -70,8 +70,8 @@ pub(super) struct Replica {
     /// The latest term, vote and commit index from `raft`. They are not necessarily on disk yet.
     pub(super) hard_state: HardState,
     pub(super) pending_writes: PendingWrites,
-    /// The index of the last Raft log entry at startup. Timers that were started by entries up to
-    /// this index, such as drain deadlines, may have been running for a long time.
+    /// The index of the last Raft log entry that was restored from disk at startup. Restored
+    /// entries may have started timers, such as drain deadlines, long ago.
     pub(super) last_restored_index: u64,
     /// The time at which the set of Raft voters last changed.
     voters_changed_at: Instant,
@@ -162,7 +162,8 @@ impl Replica {
         self.conf_state.voters.iter().chain(&self.conf_state.learners).map(|id| RaftId(*id))
     }
 
-    /// Returns the peers in the node file, except those that another node has replaced.
+    /// Returns the peers that this node's configuration file lists. Peers that have been replaced
+    /// by another node are omitted.
     pub(super) fn configured_peers(&self) -> impl Iterator<Item = &Peer> {
         self.config.peers.iter().filter(|p| !self.applied_state.is_node_replaced(p.id, p.address))
     }
@@ -408,8 +409,8 @@ impl Replica {
         self.pending_writes.reset();
     }
 
-    /// Derives a random number for a new Raft id from `salt` and this process's random incarnation
-    /// number.
+    /// Derives the random part of a new Raft id by mixing `salt` with a random number that was
+    /// chosen at startup.
     pub(super) fn derive_incarnation(&self, salt: u64) -> u64 {
         let mut z = self.config.raft_id_incarnation.wrapping_add(salt.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

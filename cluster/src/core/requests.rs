@@ -57,8 +57,8 @@ impl PendingRequests {
         self.commands.insert(index, PendingProposal { ticket, term }).map(|old| old.ticket)
     }
 
-    /// Records that the entry at `index` is applied. Returns the ticket that was waiting for this
-    /// index, and whether the applied entry is the one that it proposed.
+    /// Removes the request that was waiting for the log entry at `index`. Returns the request ID,
+    /// and whether the applied entry is the one that the request proposed.
     pub(super) fn take_request_for_applied_entry(
         &mut self,
         index: u64,

@@ -46,7 +46,8 @@ pub(super) struct StandaloneTracker {
     /// The sequence number of the disk write that starts a new log history (timeline). The node
     /// does nothing in that timeline until the write is on disk.
     pub(super) timeline_write_seq: u64,
-    /// The new log history (timeline) that starts when the write `timeline_write_seq` is on disk.
+    /// The ID of the Raft log history that this node is about to start in standalone mode. The
+    /// history starts once the write `timeline_write_seq` is on disk.
     pending_timeline: Option<u64>,
     /// Whether this process has established that no other machine answers for the cluster's
     /// addresses.
@@ -57,8 +58,9 @@ pub(super) struct StandaloneTracker {
     /// Whether this node has discarded its store and has not joined a cluster since. The next write
     /// must then include its new Raft id.
     pub(super) awaits_rejoin: bool,
-    /// The state of saving the configuration changes that this node is about to discard: `Ok` while
-    /// they are being saved, or `Err` with the time of the failure.
+    /// Before a node discards its Raft log, it saves the configuration changes that would be lost.
+    /// This field is `Ok` while that save is in progress, and holds the failure time in `Err` if it
+    /// failed.
     orphaned_changes_save_state: Option<Result<(), Instant>>,
 }
 
@@ -72,8 +74,8 @@ pub(super) enum StandaloneTransition {
 }
 
 impl StandaloneTracker {
-    /// Returns the state of a node that has just discarded its log history in favour of another
-    /// node's. `base_write` is the write that empties its store.
+    /// Creates the tracker for a node that has just discarded its Raft log to rejoin another node.
+    /// `base_write` is the sequence number of the write that erases the store.
     pub(super) fn after_discarding_log(base_write: u64) -> Self {
         StandaloneTracker {
             awaits_rejoin: true,
@@ -135,8 +137,8 @@ impl StandaloneTracker {
         self.orphaned_changes_save_state = Some(Err(now));
     }
 
-    /// Steps down in favour of another node's log history if necessary, starts or stops probing the
-    /// service network, and decides whether to enter standalone mode.
+    /// Decides whether this node enters standalone mode, or discards its diverged Raft log to
+    /// rejoin another node. Also starts or stops probing the service network.
     pub(super) fn next_transition(&mut self, replica: &mut Replica) -> Option<StandaloneTransition> {
         let yields_to = replica.lock_lease_core().winning_node_and_timeline();
         if let Some((to, to_timeline)) = yields_to {
@@ -252,7 +254,8 @@ impl StandaloneTracker {
     }
 }
 
-/// Returns the next time at which an unreachable peer may trigger a probe or standalone mode.
+/// Returns when this node must next check on an unreachable peer. The check may start a probe of
+/// the service network or a switch to standalone mode.
 pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore) -> Option<Instant> {
     if replica.conf_state.voters.len() != 2 {
         return None;
@@ -320,9 +323,9 @@ pub(super) fn start_timeline_in_state(replica: &mut Replica, who: &str) -> (u64,
     (timeline, me)
 }
 
-/// Returns whether this node should probe the service network to check on an unreachable peer. The
-/// probe must wait until this node may vote again, because until then the peer may legitimately
-/// answer for a VIP. No probe is needed if the peer's process is known to have exited.
+/// Returns whether this node should probe the service network to see if an unreachable peer still
+/// serves a VIP. The peer may legitimately do so until this node may vote again, so the probe waits
+/// until then. No probe is needed if the peer's process is known to have exited.
 fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
     let lease_core = replica.lock_lease_core();
     let unreachable_time = voter_unreachable_duration(replica, &lease_core, peer);
@@ -351,9 +354,9 @@ fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) 
         && lease_core.peer(peer.node()).is_some_and(|p| p.stepping_down)
 }
 
-/// Returns whether the peer's process has certainly exited, and has done so too recently for a
-/// restarted process to own a group. A restarted process needs this node's acknowledgements until
-/// it has waited for [`PEER_BOOT_TIMEOUT`].
+/// Returns whether the peer's process is known to have exited recently. Even if the peer has
+/// restarted since, it cannot own a VIP group yet: until [`PEER_BOOT_TIMEOUT`] has passed, it needs
+/// this node's acknowledgements.
 fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
     let node = peer.node();
     lease_core.has_died(node)
@@ -421,8 +424,8 @@ fn pair_peer(replica: &Replica) -> Option<RaftId> {
         return None;
     }
     let peer = replica.voters().find(|v| *v != replica.raft_id)?;
-    // A third node with only a pending join request is ignored here. Adding it needs the agreement
-    // of both voters, so that change would be in this node's log.
+    // Ignore a third node that has only requested to join. Both voters must agree to admit it, so
+    // an admission would appear in this node's Raft log.
     let members = replica.applied_state.members.iter().map(|m| m.node.id);
     let third = members.chain(replica.configured_peers().map(|p| p.id)).any(|n| n != me && n != peer.node());
     let is_balancer = replica.applied_state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);

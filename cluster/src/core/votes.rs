@@ -11,8 +11,8 @@ use crate::time::Instant;
 pub(super) struct VoteTracker {
     /// The time at which the newest Raft term or vote was submitted to the store.
     pub(super) vote_submitted_at: Instant,
-    /// The time at which this node last learned that the leader's process had exited, and shortened
-    /// its election timeout.
+    /// The time at which this node last learned that the leader's process had exited. The election
+    /// timeout was shortened at that time.
     pub(super) leader_died_at: Option<Instant>,
     /// The newest term in which the leader asked this node to take over, and when it first asked.
     leadership_transfer_request: Option<(u64, Instant)>,

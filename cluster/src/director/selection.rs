@@ -20,11 +20,11 @@ const MAX_HEALTH_STATE_DELAY: Duration = Duration::from_secs(4);
 #[derive(Debug, Default)]
 pub(super) struct ReadinessOwnerSelector {
     less_ready_owners: BTreeMap<GroupId, LessReadyOwner>,
-    /// For each group whose owner reaches fewer backends than another candidate: the ownership
-    /// epoch, and the time at which this began.
+    /// The VIP groups whose owner reaches fewer backends than another candidate. Each value holds
+    /// the ownership epoch and the time at which the owner began to reach fewer.
     suspect_health_checks: BTreeMap<GroupId, (u64, Instant)>,
-    /// For each group, the drained nodes that were considered as its owner the last time that the
-    /// leader chose one.
+    /// For each VIP group, the drained nodes that were candidates when the leader last selected its
+    /// owner.
     drained_candidates: BTreeMap<GroupId, Vec<NodeId>>,
 }
 
@@ -61,8 +61,8 @@ impl CandidateWithReadiness {
         CandidateWithReadiness { candidate, readiness, reports_readiness: reported.is_some() }
     }
 
-    /// Returns whether this node is clearly more ready than `other`, and its forwarding tables are
-    /// recent enough to replace `other`.
+    /// Returns whether this node should replace `other` as the owner. It must be able to serve more
+    /// services for certain, and must have recent forwarding tables.
     fn is_clearly_more_ready_than(&self, other: &CandidateWithReadiness) -> bool {
         self.candidate.has_recent_forwarding_tables
             && self.readiness.zip(other.readiness).is_some_and(|(a, b)| a.is_clearly_better_than(&b))
@@ -78,9 +78,9 @@ impl CandidateWithReadiness {
     }
 }
 
-/// Returns whether `standby` is skipped because it failed the last time that it served the group,
-/// while another candidate has no such failure. A switchover or preemption can still select this
-/// standby.
+/// Returns whether to skip `standby` when selecting an owner. A standby is skipped if it failed the
+/// last time that it served the group and another candidate did not. A switchover or preemption can
+/// still select it.
 fn is_passed_over(
     standby: &CandidateWithReadiness,
     candidates: &[CandidateWithReadiness],
@@ -131,8 +131,8 @@ impl ReadinessOwnerSelector {
         let mut rated: Vec<CandidateWithReadiness> = candidates.iter().map(rate).collect();
         let earlier_reserves = self.drained_candidates.remove(&group.id).unwrap_or_default();
         let is_needed = |reserve: &CandidateWithReadiness| {
-            // A drained node that took the group as a last resort keeps it until another node has
-            // finished recovering.
+            // A drained node may have become the owner as a last resort. It keeps the VIP group
+            // until another node has fully recovered.
             let has_stepped_in = is_owner(reserve) && earlier_reserves.contains(&reserve.candidate.node);
             let is_recovering = |c: &CandidateWithReadiness| {
                 has_stepped_in
@@ -171,7 +171,8 @@ impl ReadinessOwnerSelector {
         narrowed
     }
 
-    /// Updates the record of the group's owner, and returns whether the owner must be replaced.
+    /// Tracks whether the VIP group's owner is less ready than another candidate. Returns `true` if
+    /// the owner must be replaced.
     fn track_owner_readiness(
         &mut self,
         group: &GroupState,

@@ -18,9 +18,10 @@ use crate::time::Instant;
 /// Maximum number of peers, equal to the maximum number of cluster members.
 const MAX_PEERS: usize = crate::state::MAX_MEMBERS;
 
-/// A peer's encryption session is not replaced until it has sent no report for this long, because
-/// datagrams from the peer's earlier process may still be in flight. If a very late datagram does
-/// replace the current session, that session is soon restored and receives a full sync.
+/// A new encryption session from a peer is accepted only after the current session has been silent
+/// for this long. This guards against late datagrams from the peer's previous process. If a very
+/// late datagram does displace the current session, that session is soon restored and receives a
+/// full sync.
 const PEER_SESSION_REPLACE_DELAY: Duration = Duration::from_millis(100);
 
 /// The flow synchronisation state machine of one node. See the [module documentation](super).
@@ -33,20 +34,19 @@ pub struct FlowExchange {
     /// The `all_active` groups. Each balancer sends the flows that it sees and accepts the flows of
     /// all others.
     all_active_groups: BTreeSet<GroupId>,
-    /// The Raft log index of the forwarding tables that were active when the local flow changes
-    /// were created.
+    /// The version (Raft log index) of the forwarding tables that outgoing flow changes refer to.
     outgoing_tables_log_index: u64,
     /// The Raft log index of the installed forwarding tables. Flow changes from peers are
     /// interpreted with these tables.
     installed_tables_log_index: u64,
     next_full_sync_tag: u32,
-    /// The highest flow sync generation number that was used for any peer that has since been
-    /// removed. New generation numbers start above it, because a peer that rejoins may still
-    /// remember the old number.
+    /// Each full sync to a peer has a generation number. This is the highest one that was used for
+    /// a peer that has since been removed. New numbers start above it, because a peer that rejoins
+    /// may remember the old number.
     max_removed_peer_generation: u64,
-    /// For each group, the newest ownership epoch and the node that sends flows under that epoch.
-    /// The map is bounded, because it holds only the groups that each peer currently sends and the
-    /// groups that this node has owned.
+    /// For each VIP group, the newest ownership epoch and the node that sends the group's flows in
+    /// that epoch. The map stays small: it holds only the groups that a peer currently sends or
+    /// that this node has owned.
     newest_ownership_epochs: BTreeMap<GroupId, (u64, NodeId)>,
     /// For each group, the newest epoch under which a full sync completed.
     groups_with_synced_flows: BTreeMap<GroupId, u64>,
@@ -67,8 +67,7 @@ struct PeerLink {
     report_sent_at: Option<Instant>,
     sender: FlowSender,
     receiver: FlowReceiver,
-    /// The groups whose full sync completes when the current batch of received changes has been
-    /// applied.
+    /// The VIP groups whose full sync ends with the batch of flow changes that is being applied.
     groups_finishing_full_sync: Vec<GroupOwnership>,
 }
 
@@ -90,7 +89,7 @@ pub struct OutgoingDatagram {
 pub struct FlowDumpRequest {
     /// The peer that will receive the flows.
     pub peer: NodeId,
-    /// The generation number of the sync stream that the full sync belongs to.
+    /// The generation number that identifies this full sync.
     pub full_sync_generation: u64,
     /// The groups whose flows are needed.
     pub groups: Vec<GroupId>,
@@ -103,8 +102,8 @@ pub struct FlowDumpRequest {
 pub struct ReceivedChanges {
     /// The peer that sent the changes.
     pub peer: NodeId,
-    /// A non-zero tag that identifies the generation of the sync stream. The data path stores it
-    /// with each flow, so that it can find stale flows after a full sync.
+    /// A non-zero tag that identifies the current full sync. The data path stores the tag with each
+    /// received flow. After the full sync, flows without this tag are stale.
     pub full_sync_tag: u32,
     /// The steps to apply, in order.
     pub steps_to_apply: Vec<SyncStep>,
@@ -141,8 +140,9 @@ pub struct PeerStatus {
     pub retransmit_count: u64,
 }
 
-/// The position in the sync stream to each synchronised peer at one moment. The barrier is reached
-/// when the peers have applied all flow changes up to these positions.
+/// A marker for waiting until earlier flow changes have been replicated. It records how many
+/// changes were queued for each synchronised peer, and is reached when the peers have applied them
+/// all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SyncBarrier(Vec<(NodeId, u64, u64)>);
 
@@ -223,8 +223,8 @@ impl FlowExchange {
         }
     }
 
-    /// Sets the Raft log index of the forwarding tables that apply to flow changes pushed from now
-    /// on.
+    /// Sets the version (Raft log index) of the forwarding tables that later outgoing flow changes
+    /// refer to.
     pub fn set_outgoing_tables_log_index(&mut self, index: u64) {
         self.outgoing_tables_log_index = self.outgoing_tables_log_index.max(index);
     }
@@ -268,14 +268,15 @@ impl FlowExchange {
             link.confirmed_session_id = Some(session);
             link.receiver = FlowReceiver::default();
             link.sender.restart_full_sync(&self.owned_groups);
-            // Reply at once, so that the peer does not have to wait for this node's session.
+            // Reply at once, so that the peer learns this node's encryption session ID without
+            // delay.
             link.next_report_at = now;
         } else if !link.sender.is_active() && !self.owned_groups.is_empty() {
             link.sender.restart_full_sync(&self.owned_groups);
         }
         if link.sender.is_active() && report.full_sync_generation != link.sender.full_sync_generation() {
-            // The peer may be discarding data because no report has confirmed this node's session
-            // yet.
+            // The peer may be dropping flow datagrams because it has not confirmed this node's
+            // encryption session yet. Repeat the handshake.
             link.schedule_handshake(now);
         }
         link.sender.handle_ack_report(
@@ -388,9 +389,9 @@ impl FlowExchange {
                 link.groups_finishing_full_sync =
                     scope.iter().filter(|o| !stale.contains(&o.group)).copied().collect();
             }
-            // Accept the previous owner's flow changes, because it keeps forwarding for a grace
-            // period after a handover, and replies to its new flows pass through this node. While
-            // this node holds the lease, its data path adds those flows and ignores removals.
+            // Accept flow changes from the previous owner. It keeps forwarding for a grace period
+            // after a handover, and the replies to its new flows pass through this node. While this
+            // node holds the lease, its data path adds those flows and ignores removals.
             stale.retain(|group| !self.owned_groups.iter().any(|o| o.group == *group));
             return Some(ReceivedChanges {
                 peer,
@@ -416,7 +417,8 @@ impl FlowExchange {
         }
     }
 
-    /// Returns the groups with a completed full sync, each with the newest epoch of such a sync.
+    /// Returns the VIP groups whose flows this node has received in full. Each group comes with the
+    /// ownership epoch of its latest full sync.
     pub fn groups_with_synced_flows(&self) -> impl Iterator<Item = GroupOwnership> + '_ {
         self.groups_with_synced_flows
             .iter()
@@ -428,8 +430,8 @@ impl FlowExchange {
         self.peers.iter().filter(|(_, link)| link.receiver.is_full_sync_complete()).map(|(&node, _)| node)
     }
 
-    /// Returns whether a queued flow change from a peer can be applied once the forwarding tables
-    /// have reached log index `installed`.
+    /// Returns whether a flow change from a peer is ready to be applied. `installed` is the Raft
+    /// log index of the local forwarding tables.
     pub fn has_applicable_changes(&self, installed: u64) -> bool {
         self.peers.values().any(|link| link.receiver.has_applicable_datagram(installed))
     }

@@ -19,7 +19,7 @@ pub(super) struct FlowReceiver {
     /// The sequence number of the next datagram to apply.
     next_seq: u64,
     reorder_buffer: BTreeMap<u64, DataDatagram>,
-    /// Whether the full sync that starts the current stream has been applied.
+    /// Whether this node has applied the peer's initial copy of its flow table (the full sync).
     full_sync_complete: bool,
     /// The arrival time of the oldest unacknowledged datagram, and the number of unacknowledged
     /// datagrams.

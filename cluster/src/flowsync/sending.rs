@@ -14,8 +14,7 @@ use super::wire::DatagramWriter;
 use crate::ownership::GroupOwnership;
 use crate::time::Instant;
 
-/// A number of queued changes that is certain to fill a datagram, so that no batching delay is
-/// needed.
+/// This many queued flow changes always fill a datagram, so they are sent without a batching delay.
 const CHANGES_TO_FILL_DATAGRAM: usize = 120;
 
 /// The state of the stream to one peer. The [module documentation](super) shows its phases.
@@ -36,8 +35,8 @@ pub(super) struct FlowSender {
     queued_change_count: u64,
     sent_change_count: u64,
     peer_applied_change_count: u64,
-    /// The value of `sent_change_count` at which the full sync is complete. `None` if that value is
-    /// not known yet, or if the last datagram of the full sync has been sent.
+    /// The full sync is complete when `sent_change_count` reaches this value. It is `None` until
+    /// the value is known, and again after the last datagram of the full sync has been sent.
     change_count_at_full_sync_end: Option<u64>,
     in_flight_datagrams: VecDeque<InFlightDatagram>,
     next_seq: u64,
@@ -57,7 +56,7 @@ enum SenderPhase {
     /// No flows are sent, because the peer sends no acknowledgements or this node owns no groups.
     #[default]
     Off,
-    /// A full sync is in progress and continues at this flow table slot.
+    /// A full sync is reading the flow table. The value is the next table slot to read.
     Dumping(usize),
     /// All flows of the full sync have been queued in `pending_changes`.
     DumpQueued,
@@ -69,8 +68,8 @@ enum SenderPhase {
 struct InFlightDatagram {
     seq: u64,
     bytes: Vec<u8>,
-    /// The number of flow changes sent since the last full sync began, including those in this
-    /// datagram.
+    /// The total number of flow changes sent up to and including this datagram. The count restarts
+    /// with each full sync.
     cumulative_change_count: u64,
     completes_full_sync: bool,
     received_by_peer: bool,
@@ -79,8 +78,8 @@ struct InFlightDatagram {
 }
 
 impl FlowSender {
-    /// Creates a flow sender whose generation numbers start above `generation`, because the peer
-    /// may still remember that number.
+    /// Creates a flow sender that numbers its full syncs above `generation`. The peer may still
+    /// remember the numbers up to that value.
     pub(super) fn starting_after_generation(generation: u64) -> FlowSender {
         FlowSender { full_sync_generation: generation, ..FlowSender::default() }
     }
@@ -194,8 +193,8 @@ impl FlowSender {
             return self.restart_full_sync(&scope);
         }
         if !is_current || applied > self.next_seq {
-            // The report refers to another full sync or another process, so the peer's earlier
-            // selective acknowledgements are no longer valid.
+            // This acknowledgement is for another full sync or another process. Forget the peer's
+            // earlier selective acknowledgements, because they are no longer valid.
             self.in_flight_datagrams
                 .iter_mut()
                 .for_each(|s| (s.received_by_peer, s.retransmit_count) = (false, 0));

@@ -347,8 +347,8 @@ fn restarted_owner_ignores_acks_for_its_previous_process() {
     }
 }
 
-/// Regression test from the simulator: a previous owner in its grace period started a full sync,
-/// which removed flows that its successor had sent.
+/// Regression test from the simulator: after a handover, the previous owner started a full sync
+/// while it was still forwarding. That sync removed flows that the new owner had sent.
 #[test]
 fn previous_owner_cannot_remove_flows_sent_by_new_owner() {
     let mut w = FlowSyncSimulation::new(5, 3);
@@ -422,8 +422,8 @@ fn idle_sync_sends_almost_no_traffic() {
     let before: u64 = w.nodes.iter().map(|n| n.sent_bytes).sum();
     w.run_for_ms(10_000);
     let sent: u64 = w.nodes.iter().map(|n| n.sent_bytes).sum::<u64>() - before;
-    // Over these 10 s, a service with 1,000 untracked flows per second would cost less than one
-    // byte of sync traffic per flow.
+    // The sync traffic of these 10 s is negligible. Spread over 1,000 untracked flows per second,
+    // it would be less than one byte per flow.
     assert!(sent < 3000, "{sent}");
 }
 

@@ -53,14 +53,15 @@ const MAX_GROUPS_PER_DATAGRAM: usize = crate::state::MAX_GROUPS;
 /// Maximum encoded size of a change: port prefix, flags, two varints of up to five bytes, two IPv6
 /// addresses, two ports and the flow state byte.
 const MAX_CHANGE_LEN: usize = 3 + 1 + 5 + 17 + 2 + 5 + 1 + 17 + 2;
-/// The marker byte that precedes a flow change's destination port. It is a combination of flags
-/// that no change uses, because the removal of a SNAT flow has no client field.
+/// The marker byte that precedes the destination port of a flow change. It cannot be mistaken for a
+/// change's flags: the removal of a SNAT flow has no client field, so it never sets
+/// `SAME_CLIENT_AS_PREVIOUS`.
 const DESTINATION_PORT_MARKER: u8 = flag::FLOW_REMOVED | flag::HAS_SNAT | flag::SAME_CLIENT_AS_PREVIOUS;
 
 /// The flags of an encoded change.
 mod flag {
-    /// The flow was removed. The encoded change omits the fields after the client port or, if
-    /// [`HAS_SNAT`] is set, the client and flow state fields.
+    /// The flow was removed. A removal is encoded without the fields that follow the client port.
+    /// If [`HAS_SNAT`] is set, it omits the client and flow state fields instead.
     pub const FLOW_REMOVED: u8 = 1;
     pub const SAME_SERVICE_AS_PREVIOUS: u8 = 1 << 1;
     pub const SAME_CLIENT_AS_PREVIOUS: u8 = 1 << 2;
@@ -315,9 +316,9 @@ impl DatagramWriter {
     }
 }
 
-/// The field values of the previous flow change, which the next change can reuse instead of
-/// repeating them. They are reset for each datagram, so that every datagram can be decoded on its
-/// own.
+/// The fields of the previous flow change, for delta encoding. The next change omits fields that
+/// have the same value. The fields are reset for each datagram, so that every datagram can be
+/// decoded on its own.
 #[derive(Debug, Default)]
 struct DeltaEncodingState {
     service: Option<ServiceId>,

@@ -38,8 +38,8 @@ pub(super) struct AllActiveGroups {
     /// Each `all_active` group, with the Raft log index at which this process first saw it.
     /// Forwarding tables from before that index do not contain the group.
     groups: BTreeMap<GroupId, u64>,
-    /// The time until which this node counts as being in contact with the leader, according to the
-    /// leader's latest heartbeat.
+    /// The time at which this node's contact with the leader expires. The leader's heartbeats
+    /// extend it.
     leader_contact_until: Option<Instant>,
     forwarding_phase: ForwardingPhase,
     /// Balancers that an operator has drained.
@@ -55,8 +55,8 @@ pub(super) struct AllActiveGroups {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ForwardingPhase {
-    /// The node does not forward yet. Once it lacks only its forwarding tables and the other
-    /// balancers' flows, this holds the time at which it began to wait for them and the Raft log
+    /// The node does not forward yet. The value is set once the node waits only for its forwarding
+    /// tables and the other balancers' flows. It holds the start time of that wait and the Raft log
     /// index that the tables must reach.
     Waiting(Option<(Instant, u64)>),
     Forwarding,
@@ -106,7 +106,7 @@ impl AllActiveGroups {
         self.groups = groups.map(|g| (g, before.get(&g).copied().unwrap_or(applied))).collect();
     }
 
-    /// Records that a leader has confirmed contact with this node until the time `until`.
+    /// Extends the time for which this node counts as connected to the leader to `until`.
     pub(super) fn extend_leader_contact(&mut self, until: Instant) {
         self.leader_contact_until = self.leader_contact_until.max(Some(until));
     }
@@ -301,8 +301,9 @@ mod tests {
         a
     }
 
-    /// Returns a node that has contact with a leader until 200 ms and forwards for another 2.72 s.
-    /// Its routes last for 160 ms.
+    /// Returns the state of a node that forwards for an `all_active` group. Its contact with the
+    /// leader expires at 200 ms, and forwarding expires 2.72 s later. Its routes are valid for 160
+    /// ms.
     fn forwarding_groups() -> AllActiveGroups {
         let mut a = waiting_groups();
         assert_eq!(

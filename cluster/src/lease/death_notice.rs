@@ -51,8 +51,8 @@ pub struct DeathNotice {
     pub instance_id: u64,
     /// Id of the cluster that the node's store belonged to, or 0 if the store was empty.
     pub cluster_id: u64,
-    /// The time, on the clock of the node whose process exited, by which all leases that this
-    /// process granted to other nodes have expired.
+    /// All leases that the exited process granted to other nodes expire by this time. The time is
+    /// on the clock of that process's machine.
     pub granted_leases_expire_at: Instant,
 }
 

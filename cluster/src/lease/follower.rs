@@ -7,8 +7,8 @@ use crate::raft::RaftId;
 use crate::rules::SafetyRule;
 use crate::time::Instant;
 
-/// The current leader, and the times at which this node last promised not to vote for another
-/// leader.
+/// A follower's record of its current leader. It also tracks the times that determine when the
+/// follower may vote for another leader.
 #[derive(Debug)]
 pub(super) struct FollowerState {
     pub(super) started_at: Instant,
@@ -28,8 +28,8 @@ pub(super) struct FollowerState {
     /// The time at which this node's last leader lease expires. The node does not vote before that
     /// time.
     pub(super) own_lease_expires_at: Instant,
-    /// Whether no other node can hold a lease or vote. This node then need not wait after startup
-    /// before it votes.
+    /// Whether this is the only node that can hold a lease or vote. Such a node skips the usual
+    /// voting delay after startup.
     pub(super) is_only_node: bool,
 }
 

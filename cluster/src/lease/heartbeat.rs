@@ -28,8 +28,8 @@ pub const MAX_GROUPS_PER_LIST: usize = crate::state::MAX_GROUPS;
 const MAX_SYNCED_STANDBYS: usize = crate::state::MAX_MEMBERS;
 /// Names, versions and reasons are truncated to this many bytes.
 const MAX_TEXT_FIELD_BYTES: usize = 64;
-/// The number of bytes that a heartbeat reserves for one health check result. The node's readiness
-/// report is omitted from the heartbeat if it would need these bytes.
+/// The number of bytes that are kept free in a heartbeat for one health check result. The readiness
+/// report is omitted if it does not fit into the remaining space.
 const CHECK_RESULT_RESERVED_BYTES: usize = MAX_TEXT_FIELD_BYTES + 24;
 
 /// A heartbeat: the small periodic datagram that carries liveness, lease grants and node status.
@@ -51,8 +51,9 @@ pub struct Heartbeat {
     pub is_leader: bool,
     /// The leader that the sender follows, or the sender itself if it leads.
     pub leader: Option<RaftId>,
-    /// Acknowledges the newest leader heartbeat that the sender has accepted from the receiver. If
-    /// its term is 0, it only confirms receipt and does not extend the leader's lease.
+    /// The acknowledgement of the latest heartbeat that the sender accepted from the receiver as
+    /// its leader. An acknowledgement with term 0 only confirms receipt and does not extend the
+    /// leader's lease.
     pub ack: Option<HeartbeatAck>,
     /// The sender's name, role and address. Its node id is encoded in `from`.
     pub identity: Arc<NodeIdentity>,
@@ -71,15 +72,15 @@ pub struct Heartbeat {
     /// The node that the sender has chosen to create the cluster. It is set only while the sender's
     /// store is empty.
     pub chosen_founder_node: Option<NodeId>,
-    /// The time until which the receiver counts as being in contact with the leader. All leases in
-    /// `lease_grants` expire at this time too. Only a leader sets this field.
+    /// The time at which the receiver's contact with the leader expires unless it is renewed. All
+    /// leases in `lease_grants` expire at the same time. Only a leader sets this field.
     pub leader_contact_deadline: Option<LeaderContactDeadline>,
     /// The VIP groups for which the receiver may hold a lease until `leader_contact_deadline`.
     pub lease_grants: Vec<GroupOwnership>,
     /// The VIP groups for which the receiver must stop answering ARP/ND.
     pub lease_release_requests: Vec<GroupOwnership>,
-    /// The VIP groups that the sender has released, each with an epoch under which the sender will
-    /// never answer ARP/ND again.
+    /// The VIP groups that the sender has given up, each with its ownership epoch. The sender will
+    /// never answer ARP/ND for the group in that epoch again.
     pub released_groups: Vec<GroupOwnership>,
     /// The sender's leases, each with its remaining time.
     pub held_leases: Vec<(GroupOwnership, Duration)>,
@@ -88,8 +89,9 @@ pub struct Heartbeat {
     /// Nodes that have the tracked connections of the sender's groups, or `None` if the sender does
     /// not send them.
     pub synced_standbys: Option<Vec<NodeId>>,
-    /// The groups for which the sender has all of the owner's tracked connections. This refers to
-    /// each group's owner as of Raft log index `applied_index`. A leader leaves this list empty.
+    /// The VIP groups for which the sender has a full copy of the owner's tracked connections. The
+    /// owner is the one recorded at Raft log index `applied_index`. A leader leaves this list
+    /// empty.
     pub groups_with_synced_flows: Vec<GroupId>,
     /// The ID of the sender's log history (timeline), which changes in standalone mode; see
     /// [`crate::pair`].
@@ -102,8 +104,8 @@ pub struct Heartbeat {
     pub max_format_version: u8,
     /// Sequence number of the newest write on the sender's disk, or 0 if it is not reported.
     pub store_write_count: u64,
-    /// The process and Raft store that the sender knows for the receiver. The receiver uses them to
-    /// detect a duplicate node id or a restored disk.
+    /// The IDs of the receiver's process and Raft store, as the sender last saw them. The receiver
+    /// compares them with its own to detect a duplicate node id or a disk restored from a backup.
     pub last_known_receiver_identity: Option<KnownReceiverIdentity>,
     /// Whether the sender forwards for `all_active` groups.
     pub forwards_all_active: bool,
@@ -133,7 +135,8 @@ pub struct LeaderContactDeadline {
     pub valid_for: Duration,
 }
 
-/// The record that the sender of a heartbeat keeps about the receiver.
+/// The last known process and Raft store of a heartbeat's receiver. The sender includes this record
+/// so that the receiver can detect identity conflicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownReceiverIdentity {
     /// The ID of the process on the receiving node whose heartbeats the sender accepts.
@@ -142,8 +145,8 @@ pub struct KnownReceiverIdentity {
     pub last_sent_at: Instant,
     /// The Raft id that identifies the receiver's store.
     pub store_id: RaftId,
-    /// The highest number of disk writes that the receiver has reported for its store, or 0 if the
-    /// sender omits this number.
+    /// The highest write count that the receiver has reported for its Raft store. It is 0 if the
+    /// sender omits the count.
     pub store_write_count: u64,
     /// Whether the sender is the leader and its applied state does not list the receiver as a
     /// member.

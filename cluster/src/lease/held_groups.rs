@@ -25,9 +25,9 @@ use crate::ownership::GroupOwnership;
 use crate::rules::SafetyRule;
 use crate::time::Instant;
 
-/// The maximum number of released groups that a node remembers. It exceeds the number of groups
-/// that a cluster can have. Only removed groups, and groups whose assignment this node has not
-/// applied yet, can fill the rest.
+/// The maximum number of released VIP groups that a node remembers. It exceeds the number of groups
+/// that a cluster can have. The extra capacity is for deleted groups and for groups whose
+/// assignment this node has not applied yet.
 const MAX_RELEASED_GROUPS: usize = 4 * super::heartbeat::MAX_GROUPS_PER_LIST;
 
 /// The owner of a group according to the replicated state.
@@ -53,8 +53,8 @@ pub(super) struct LocalGroupLeases {
     /// For each group, the epoch and expiry time of the newest lease that the leader has granted. A
     /// grant is kept even if this node has not applied the group's assignment yet.
     lease_grants: BTreeMap<GroupId, (u64, Instant)>,
-    /// For each group, the highest epoch under which this node has released it. The node never
-    /// answers ARP/ND under that epoch or a lower one again.
+    /// For each VIP group, the highest ownership epoch in which this node gave up the group. The
+    /// node never again answers ARP/ND for the group in that epoch or an earlier one.
     released_ownership_epochs: BTreeMap<GroupId, u64>,
     /// Groups that this node has handed over, each with its old epoch and the end of its grace
     /// period.
@@ -63,8 +63,8 @@ pub(super) struct LocalGroupLeases {
     groups_awaiting_vip_move: Vec<GroupId>,
     /// For each group, the most recent owner other than this node.
     previous_owners: BTreeMap<GroupId, NodeId>,
-    /// The time until which this node counts as being in contact with the leader. After a handover,
-    /// the node forwards only while it has this contact.
+    /// The time at which this node's contact with the leader expires. A previous owner keeps
+    /// forwarding after a handover only until this time.
     leader_contact_until: Instant,
     installed_tables_log_index: u64,
     /// For each group, the newest lease that was queued for the data path.
@@ -332,8 +332,9 @@ impl LocalGroupLeases {
             if self.installed_tables_log_index < assigned.log_index
                 && !SafetyRule::InstalledFirst.is_disabled()
             {
-                // The group is granted, but the data path has not installed the forwarding tables
-                // for this assignment yet. Any lease from an older epoch ends now.
+                // The leader has granted the lease, but the forwarding tables for this assignment
+                // are not installed yet. Do not activate the lease, and end any lease from an older
+                // epoch.
                 return if before.ownership_epoch == assigned.ownership_epoch {
                     before
                 } else {
@@ -375,8 +376,8 @@ impl LocalGroupLeases {
                 route_until: limit.saturating_sub(self.grace_period / 2).min(self.leader_contact_until),
             },
             _ if before.answer_arp_until > now => {
-                // Without a renewal or a release, the lease runs until it expires, provided that
-                // the assignment is unchanged.
+                // The lease was neither renewed nor released. Let it run until it expires, unless
+                // the group's owner or epoch has changed.
                 if assigned.owner == Some(self.node_id) && assigned.ownership_epoch == before.ownership_epoch
                 {
                     before

@@ -42,9 +42,8 @@ const MIN_DUPLICATE_PROCESS_OVERLAP: Duration = Duration::from_secs(1);
 /// heartbeat may have been in transit when the node joined.
 const REMOVAL_HEARTBEAT_THRESHOLD: u32 = 3;
 
-/// The data for detecting duplicate node ids and restored disks: what this node knows about its
-/// peers' stores and processes ([`KnownReceiverIdentity`]), and what the peers report about this
-/// node.
+/// Detects duplicate node ids and disks restored from a backup. It tracks the process and Raft
+/// store of each peer ([`KnownReceiverIdentity`]), and what the peers report about this node.
 #[derive(Debug, Default)]
 pub(super) struct IdentityConflicts {
     /// Number of writes that the store contained when this process started.
@@ -59,11 +58,12 @@ pub(super) struct IdentityConflicts {
     duplicate_peer_processes: BTreeMap<NodeId, DuplicatePeerProcess>,
     /// Other processes that use this node's id, keyed by the peer that accepts their heartbeats.
     processes_using_own_id: BTreeMap<NodeId, DuplicateProcess>,
-    /// Set if this node's Raft store is an old copy, because a peer has seen it report more writes
-    /// than it now contains. Holds the store's Raft id and that peer.
+    /// Set if this node's Raft store was restored from an old copy. A peer reveals this when it
+    /// remembers a higher write count than the store now has. The value holds the store's Raft id
+    /// and that peer's ID.
     outdated_store: Option<(RaftId, NodeId)>,
-    /// The peer that has received a timestamp from this process that lies in the future of the
-    /// local clock, which shows that the clock was set back.
+    /// The peer that revealed that the local clock was set back. That peer has received a timestamp
+    /// from this process that is later than the current local time.
     clock_rewind_seen_by: Option<NodeId>,
     /// Number of consecutive leader heartbeats that reported this node as removed.
     removal_report_count: u32,
@@ -112,8 +112,8 @@ impl IdentityConflicts {
         self.store_write_count_at_startup + self.last_persisted_seq
     }
 
-    /// Returns this node's record of a peer's process and store, to be sent to that peer. `newest`
-    /// is the peer's newest heartbeat. `voters` is the number of voters.
+    /// Returns the last known process and Raft store of a peer, for the next heartbeat to that
+    /// peer. `newest` is the peer's latest heartbeat, and `voters` is the number of voters.
     pub(super) fn receiver_record_for(
         &self,
         newest: &Heartbeat,

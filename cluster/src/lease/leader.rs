@@ -107,8 +107,8 @@ impl LeaderState {
         self.lease_expires_at = Instant::default();
     }
 
-    /// Returns the latest time at which a quorum is known to have followed this leader. If the
-    /// leader started counting acknowledgements after that, returns that start time instead.
+    /// Returns the send time of the latest heartbeat that a quorum acknowledged. The result is
+    /// never earlier than `counting_acks_since`.
     pub(super) fn last_quorum_at(&self, lease: Duration) -> Instant {
         Instant(self.lease_expires_at.0.saturating_sub(lease.as_nanos() as u64)).max(self.counting_acks_since)
     }
@@ -130,9 +130,9 @@ impl LeaderState {
         }
     }
 
-    /// Returns whether `node` has acknowledged a heartbeat that is less than `within` old. This is
-    /// assumed for every node during the first `within` of this leadership. A node that sends
-    /// heartbeats but receives none cannot renew its leases.
+    /// Returns whether `node` has acknowledged a heartbeat within the duration `within`. A new
+    /// leader assumes this of every node until `within` has passed. A node that sends heartbeats
+    /// but receives none cannot renew its leases.
     pub(super) fn is_followed_by(&self, node: RaftId, now: Instant, within: Duration) -> bool {
         let newest = self
             .follower_acks
@@ -175,8 +175,8 @@ impl LeaderState {
         self.committed_successor.or(self.transfer_target).is_none_or(|only| only == node)
     }
 
-    /// Returns whether this leader may confirm contact with `peer`: the leader may grant leases,
-    /// and heartbeats get through in both directions.
+    /// Returns whether this leader may grant leases and heartbeats get through to and from `peer`.
+    /// Only then does the leader confirm to the peer that they are in contact.
     pub(super) fn has_two_way_contact_with(&self, peer: &Peer, timing: &Timing, now: Instant) -> bool {
         let follows = |from| self.is_followed_by(from, now, acknowledgement_timeout(timing));
         self.may_grant_leases(now)

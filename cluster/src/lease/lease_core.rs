@@ -65,7 +65,8 @@ pub struct LeaseCore {
     /// The latest time that any caller has passed in.
     pub(super) now: Instant,
     next_heartbeat_at: Instant,
-    /// Whether a message has made the Raft thread run its timers in this heartbeat interval.
+    /// Whether an incoming message has already woken the Raft thread to run its timers during this
+    /// heartbeat interval.
     raft_thread_was_woken: bool,
     follower_state: FollowerState,
     leader_state: Option<LeaderState>,
@@ -154,9 +155,10 @@ impl LeaseCore {
             } else {
                 self.now.saturating_add(self.timing.heartbeat_interval)
             };
-            // No event signals that a node has become unreachable, so the leader must check its
-            // peers once per heartbeat interval. A follower needs no second wake-up if its promise
-            // outlasts the interval, because it can neither campaign nor enter standalone mode.
+            // Wake the Raft thread once per heartbeat interval, because no event signals that a
+            // peer has become unreachable. A follower skips this if it was already woken and may
+            // not vote before the next interval. It could neither start an election nor enter
+            // standalone mode.
             let was_woken = std::mem::take(&mut self.raft_thread_was_woken);
             if !was_woken || self.is_leading() || self.no_vote_period_ends_at() <= self.next_heartbeat_at {
                 self.outbox.wake_raft_thread();
@@ -166,8 +168,9 @@ impl LeaseCore {
         self.renew_leases();
     }
 
-    /// Records that the caller makes the Raft thread call [`crate::core::RaftCore::handle_timeout`]
-    /// now. On a follower, this replaces the next periodic [`Output::WakeRaftThread`].
+    /// Records that the caller is waking the Raft thread to run
+    /// [`crate::core::RaftCore::handle_timeout`]. A follower then skips its next periodic
+    /// [`Output::WakeRaftThread`].
     pub fn record_raft_thread_wakeup(&mut self) {
         self.raft_thread_was_woken = true;
     }
@@ -287,8 +290,8 @@ impl LeaseCore {
         self.own_death_notice.published_notice()
     }
 
-    /// Returns the length of this machine's last pause once it has been measured. Each pause is
-    /// returned only once.
+    /// Returns how long this machine was last paused, for example by a hypervisor. The duration is
+    /// available once it has been measured, and is returned only once.
     pub fn take_pause_duration(&mut self) -> Option<Duration> {
         self.pause_detector.last_pause_duration.take()
     }
@@ -481,8 +484,8 @@ impl LeaseCore {
         }
     }
 
-    /// Sets the ID of this node's log history (timeline) after a snapshot has replaced the empty
-    /// state.
+    /// Sets the ID of this node's Raft log history. Call this after a node with an empty store has
+    /// installed a snapshot.
     pub(crate) fn set_timeline(&mut self, timeline: u64) {
         self.log_timeline_tracker.own_timeline = timeline;
     }
@@ -610,9 +613,9 @@ impl LeaseCore {
         }
     }
 
-    /// Grants leases only to `target` for the rest of this term. `MsgTimeoutNow` may be sent only
-    /// after this has returned `true`. Returns `false` while this node answers for a group, or
-    /// while a node other than `target` may hold a valid grant.
+    /// Makes `target` the only node that receives leases for the rest of this Raft term. The leader
+    /// may send `MsgTimeoutNow` only after this has returned `true`. It returns `false` while this
+    /// node answers ARP/ND for a group, or while any node but `target` may hold a valid lease.
     ///
     /// Safety (transfer rule): `MsgTimeoutNow` can be delivered at any later time, and lets
     /// `target` win the next term despite all promises. So the restriction stays even if the
@@ -667,8 +670,8 @@ impl LeaseCore {
         if SafetyRule::ReleaseFirst.is_disabled() {
             return true;
         }
-        // This node's own data path may still have a lease, including one from the term before a
-        // leadership transfer.
+        // Do not reassign the group while this node's own data path may still hold its lease. That
+        // lease may date from before a leadership transfer.
         if self.local_group_leases.answers_arp_for_group(o.group, now) || !self.outbox.all_leases_written() {
             return false;
         }
@@ -738,9 +741,9 @@ impl LeaseCore {
         self.leader_state.as_ref().map_or(Instant::default(), |l| l.lease_expires_at)
     }
 
-    /// Returns the latest time at which a quorum is known to have followed this leader, or the time
-    /// at which the leader restarted counting acknowledgements. Returns `None` if this node is not
-    /// the leader.
+    /// Returns the send time of the latest heartbeat that a quorum acknowledged. If the leader has
+    /// reset its lease since then, returns the time of the reset. Returns `None` if this node is
+    /// not the leader.
     pub(crate) fn last_quorum_at(&self) -> Option<Instant> {
         self.leader_state.as_ref().map(|l| l.last_quorum_at(self.timing.lease_duration))
     }
@@ -854,9 +857,9 @@ impl LeaseCore {
         self.local_group_leases.awaits_address_move(now)
     }
 
-    /// Returns the node whose log history (timeline) replaces this node's, and the ID of that
-    /// timeline. While this is set, this node holds no leases and waits for the Raft thread to
-    /// reset its store.
+    /// Returns the node whose Raft log will replace this node's diverged log, and the ID of its log
+    /// history. While this is set, this node holds no leases and waits for the Raft thread to reset
+    /// its store.
     pub(crate) fn winning_node_and_timeline(&self) -> Option<(NodeId, u64)> {
         self.log_timeline_tracker.winning_node_and_timeline()
     }
@@ -1155,7 +1158,8 @@ impl LeaseCore {
             return;
         }
         self.identity_conflicts.record_peer_store(beat, &self.peers);
-        // By the time this node may vote, all datagrams from its previous process have arrived.
+        // After the minimum election timeout, no datagram from this node's previous process is
+        // still in transit.
         let settled = now >= self.follower_state.started_at.saturating_add(self.timing.min_election_timeout);
         if self.identity_conflicts.check_peer_record(beat, &self.local_node, &self.peers, settled, now) {
             self.drop_leases_and_assignments();
@@ -1262,8 +1266,8 @@ impl LeaseCore {
         Output::SendHeartbeat { to, address: peer.address, heartbeat: Box::new(beat) }
     }
 
-    /// Returns the part of a heartbeat that tells `node` which of its processes and stores this
-    /// node knows.
+    /// Returns the last known process and Raft store of `node`, for the next heartbeat to that
+    /// node.
     pub(super) fn receiver_record_for(&self, node: NodeId) -> Option<KnownReceiverIdentity> {
         // A leader may not know all members until the first entry of its term is applied.
         let certain = self.leader_state.as_ref().is_some_and(|l| l.first_entry_applied);
@@ -1347,9 +1351,9 @@ impl LeaseCore {
                         self.local_group_leases.record_lease_grant(o, end);
                     }
                 }
-                // Send a heartbeat immediately to nodes whose lease would expire before the next
-                // regular heartbeat. This happens after a stall, when the leader replied to them
-                // before it had regained its own lease and so could not renew theirs.
+                // Send an extra heartbeat to nodes whose lease would expire before the next regular
+                // one. This happens after the leader has stalled. Its first replies cannot renew
+                // the nodes' leases, because it has not regained its own lease yet.
                 let soon = self.next_heartbeat_at.saturating_add(self.timing.heartbeat_interval / 2).min(end);
                 for p in self.peers.iter_mut().filter(|p| p.sent_contact_deadline < soon) {
                     p.reply_due |= l.has_two_way_contact_with(p, &self.timing, now);
@@ -1453,8 +1457,8 @@ impl LeaseCore {
         self.outbox.wake_raft_thread();
     }
 
-    /// Ends leadership, leases and assignments, because the store that they are based on is no
-    /// longer valid.
+    /// Steps down as the leader and drops all leases and VIP group assignments. They were based on
+    /// a Raft store that is no longer valid.
     fn drop_leases_and_assignments(&mut self) {
         self.stop_leading();
         self.local_group_leases.set_assignments(BTreeMap::new());

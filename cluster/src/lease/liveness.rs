@@ -44,8 +44,9 @@ pub(super) struct Liveness {
     store_failed_at: Option<Instant>,
     /// The log index that the leader last reported as applied.
     leader_applied_index: u64,
-    /// A Raft log index that the local forwarding tables have not reached, and the time at which
-    /// they fell behind. The time is reset while all other balancers are behind too.
+    /// Set while the local forwarding tables are out of date. It holds the Raft log index that they
+    /// must reach and the time at which they fell behind. The time is reset while all other
+    /// balancers are behind too.
     forwarding_table_lag: Option<(u64, Instant)>,
     /// This node's health according to its links, gateway and data path.
     reported_health: SelfHealth,

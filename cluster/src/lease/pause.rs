@@ -65,10 +65,10 @@ use crate::rules::SafetyRule;
 use crate::time::Instant;
 use crate::timing::Timing;
 
-/// The size of the token bucket that limits how often one peer's clock may indicate that this
-/// machine was paused. One token is added per [`TOKEN_REFILL_INTERVAL`]. Each detected pause
-/// interrupts the leases for a round trip, so a faulty clock can interrupt them for less than 0.1 %
-/// of the time.
+/// A jump in a peer's clock indicates that this machine was paused. A token bucket of this size
+/// limits such detections per peer, and gains one token per [`TOKEN_REFILL_INTERVAL`]. Each
+/// detection interrupts the leases for a round trip, so a faulty clock interrupts them for less
+/// than 0.1 % of the time.
 const PAUSE_RATE_LIMIT_BURST: u32 = 60;
 /// Interval at which a token is added to the bucket of size [`PAUSE_RATE_LIMIT_BURST`].
 const TOKEN_REFILL_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,9 +76,9 @@ const TOKEN_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of earlier processes per node whose clock offsets are remembered.
 const MAX_FORMER_PROCESSES: usize = 4;
 
-/// Returns how far a peer's clock may jump ahead of its expected value before this machine counts
-/// as having been paused. The threshold is well below the length of a dangerous pause. It is above
-/// the step by which a virtual machine's clock catches up after its host was busy.
+/// Returns how far a peer's clock must jump ahead for this machine to conclude that it was paused.
+/// A pause that endangers the leases is much longer. The jump of a virtual machine's clock after
+/// its host was busy is shorter.
 fn pause_detection_threshold(timing: &Timing) -> Duration {
     timing.lease_safety_margin() / 4
 }
@@ -92,12 +92,12 @@ struct PeerClock {
     instance_id: u64,
     /// An upper bound on the clock offset, and the local time at which that bound held.
     max_offset: Option<(ClockOffset, Instant)>,
-    /// The upper bounds on the clock offset for the peer's earlier processes. They are kept
-    /// separately, so that a late heartbeat from an earlier process does not erase the bound for
-    /// the current process.
+    /// The maximum clock offset for each process that ran on the peer before its current one.
+    /// Keeping them separate stops a late heartbeat from an old process from erasing the current
+    /// offset.
     former_process_offsets: Vec<(u64, Option<(ClockOffset, Instant)>)>,
-    /// The upper bound on the clock offset from before the last detected pause. It is kept until
-    /// the length of that pause is measured.
+    /// The peer's maximum clock offset before this machine was last paused. It is kept until the
+    /// duration of the pause has been measured.
     offset_before_pause: Option<ClockOffset>,
     rate_limit_tokens: u32,
     /// The time at which the token bucket was last refilled.
@@ -146,7 +146,8 @@ impl PeerClock {
     }
 }
 
-/// Raises an earlier upper bound on the clock offset by the maximum drift up to `now`.
+/// Returns the maximum clock offset at `now`. It adds the worst-case clock drift since `at` to
+/// `offset`.
 fn add_max_clock_drift((offset, at): (ClockOffset, Instant), now: Instant, timing: &Timing) -> ClockOffset {
     offset + timing.max_peer_clock_lead(now.duration_since(at)).as_nanos() as ClockOffset
 }
@@ -156,8 +157,8 @@ fn clock_offset(theirs: Instant, ours: Instant) -> ClockOffset {
 }
 
 impl PauseDetector {
-    /// Returns the oldest local timestamp that is still trusted: the later of the process start,
-    /// `started_at`, and the last detected pause.
+    /// Returns the oldest local timestamp that can be used to compare clocks. This is the process
+    /// start time `started_at` or, if later, the time at which a pause was last detected.
     pub(super) fn oldest_trusted_timestamp(&self, started_at: Instant) -> Instant {
         self.detected_at.map_or(started_at, |at| at.max(started_at))
     }
@@ -178,7 +179,7 @@ impl PauseDetector {
         let own_stamp = |instance: u64, stamp: Instant| {
             (instance == me && stamp >= since && stamp <= now).then_some(stamp)
         };
-        // Collect the timestamps of this process that the heartbeat echoes.
+        // The peer's heartbeat echoes timestamps that this process sent earlier. Collect them.
         let answered = [
             beat.ack.and_then(|e| own_stamp(e.instance_id, e.sent_at)),
             beat.leader_contact_deadline.and_then(|c| own_stamp(c.instance_id, c.receiver_heartbeat_sent_at)),
@@ -190,8 +191,9 @@ impl PauseDetector {
         }
         let clock = self.peer_clocks.entry(node).or_insert_with(|| PeerClock::new(beat.instance_id, now));
         if clock.instance_id != beat.instance_id {
-            // Another process may run after a reboot and so use a different clock. The token bucket
-            // remains shared by all processes of the node.
+            // Track the clock offset per peer process, because a new process may follow a reboot
+            // and use a different clock. The rate limit remains shared by all processes of the
+            // peer.
             let known =
                 clock.former_process_offsets.iter().position(|(instance, _)| *instance == beat.instance_id);
             let max_offset = known.and_then(|at| clock.former_process_offsets.remove(at).1);

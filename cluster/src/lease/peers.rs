@@ -17,8 +17,8 @@ use crate::raft::RaftId;
 use crate::state::{Command, formats};
 use crate::time::Instant;
 
-/// Number of dead processes to remember per node. This covers as many restarts as a supervisor can
-/// perform while one datagram is in transit.
+/// The number of exited processes to remember per peer, so that their late heartbeats are ignored.
+/// A supervisor cannot restart the daemon more often than this while one datagram is in transit.
 const MAX_DEAD_PROCESSES: usize = 8;
 /// How long a peer must send heartbeats without receiving any before a warning is raised.
 const ONE_WAY_HEARTBEAT_WARNING_DELAY: Duration = Duration::from_secs(3);
@@ -79,11 +79,11 @@ pub(super) struct Peer {
     pub(super) ack_to_send: Option<HeartbeatAck>,
     pub(super) heartbeat_due: bool,
     pub(super) reply_due: bool,
-    /// The local time until which this leader has told the peer that the two count as being in
-    /// contact. Only a leader uses this field.
+    /// The leader contact deadline that this node last sent to the peer, on the local clock. Only a
+    /// leader uses this field.
     pub(super) sent_contact_deadline: Instant,
-    /// Whether the peer has resumed sending heartbeats after a gap. The peer may have announced
-    /// VIPs during the gap, so this flag stays set until the owner of those VIPs has announced them
+    /// Whether the peer's heartbeats have resumed after an interruption. The peer may have
+    /// announced VIPs in the meantime. The flag is cleared once the owner has announced those VIPs
     /// again.
     pub(super) resumed_after_heartbeat_gap: bool,
     /// The last backend whose health check result was sent to this peer. The next heartbeat
@@ -161,8 +161,9 @@ impl Peer {
         })
     }
 
-    /// Stores a heartbeat. Returns `false` if it is outdated or a duplicate, comes from a dead
-    /// process, or would displace a live process.
+    /// Stores a heartbeat from the peer. Returns `false` if the heartbeat is outdated or a
+    /// duplicate, or if its sender has exited. Also returns `false` if it comes from a second
+    /// process while the peer's known process is alive.
     pub(super) fn accept_heartbeat(
         &mut self,
         beat: Heartbeat,
@@ -226,8 +227,8 @@ impl Peer {
         self.last_heartbeat.as_ref().is_some_and(|h| self.dead_instances.contains(&h.heartbeat.instance_id))
     }
 
-    /// Converts the deadline `end` from the local clock to the peer's clock. `on_another_clock`
-    /// shortens a duration to allow for drift.
+    /// Converts the deadline `end` from the local clock to the peer's clock. The callback
+    /// `on_another_clock` shortens a duration to allow for clock drift.
     ///
     /// Safety (grant rule): the remaining time is measured from the *arrival* of the peer's newest
     /// heartbeat, but the peer counts it from the *sending* of that heartbeat, which was earlier.
@@ -463,7 +464,8 @@ impl PeerTable {
                     known.instance_id == own.instance_id
                         && now.duration_since(known.last_sent_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY
                 }
-                // A peer that runs the first release never sends `last_known_receiver_identity`.
+                // The first Komainu release never sends `last_known_receiver_identity`. A missing
+                // value indicates a problem only if the peer runs a later release.
                 None => {
                     h.heartbeat.max_format_version > formats::FIRST_REPLICATION_FORMAT
                         && now.duration_since(started_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY

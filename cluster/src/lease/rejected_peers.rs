@@ -26,8 +26,8 @@ pub enum DecryptFailure {
     OwnId,
 }
 
-/// The state of this node's own cluster. If the node discovers a second cluster, its warning
-/// advises the operator to keep the cluster that works.
+/// Whether this node's own cluster is working. When the node discovers a second cluster, this
+/// decides which of the two its warning advises the operator to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LocalClusterStatus {
     /// This node neither leads nor follows a leader.
@@ -102,8 +102,8 @@ impl RejectedPeers {
         self.rejected_at.remove(&node);
     }
 
-    /// Returns whether a node's Raft messages must be ignored too, because it has an unrelated log
-    /// or different timing settings. `has_cluster` is true if this node's store belongs to a
+    /// Returns whether to ignore a node's Raft messages, because it belongs to another cluster or
+    /// has different timing settings. `has_cluster` is true if this node already belongs to a
     /// cluster.
     pub(super) fn must_ignore_raft_messages(&self, id: RaftId, has_cluster: bool) -> bool {
         has_cluster && self.in_other_cluster.get(&id.node()).is_some_and(|(of, _)| *of == id)

@@ -19,7 +19,7 @@ const TEST_GROUP_ID: GroupId = GroupId(1);
 const OWNERSHIP_EPOCH_1: GroupOwnership = GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: 1 };
 
 pub(super) fn at_ms(ms: u64) -> Instant {
-    // Add an offset, so that a time long ago differs from the zero value that means "never".
+    // Start the test clock at 10 s, because the timestamp zero means "never".
     Instant((10_000 + ms) * 1_000_000)
 }
 
@@ -106,8 +106,8 @@ fn assign_group(p: &mut LeaseCore, node: u64, epoch: u64) {
     p.set_installed_tables_log_index(5, p.now);
 }
 
-/// Returns node 1, which became the leader of term 4 and received heartbeats from both peers at 200
-/// ms.
+/// Returns the lease state of node 1 as the leader of term 4. It has received a heartbeat from both
+/// peers at 200 ms.
 pub(super) fn leader_node() -> LeaseCore {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(199)), at_ms(200));
@@ -132,7 +132,7 @@ fn timers_wake_raft_thread(p: &mut LeaseCore, ms: u64) -> bool {
 #[test]
 fn follower_skips_one_periodic_wakeup_per_raft_heartbeat_while_its_promise_lasts() {
     let mut p = test_node(1);
-    // The promise lasts until 621 ms.
+    // After this leader heartbeat, the node may not vote until 621 ms.
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
     assert!(timers_wake_raft_thread(&mut p, 510));
     p.record_raft_thread_wakeup();
@@ -283,8 +283,9 @@ fn sole_voter_renews_its_lease_without_acknowledgements() {
 fn a_grant_ends_before_the_leaders_lease_does() {
     let mut p = leader_node();
     assign_group(&mut p, 2, 1);
-    // Node 2's heartbeat is sent at 302 ms and arrives at 303 ms, when the leader's lease has 77 ms
-    // left. Node 2's lease may last for those 77 ms from the send time, minus the clock drift.
+    // Node 2 sends its heartbeat at 302 ms. When it arrives at 303 ms, the leader's lease has 77 ms
+    // left. Node 2 is therefore granted 77 ms from its send time, minus an allowance for clock
+    // drift.
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected a heartbeat");
@@ -356,7 +357,8 @@ fn owner_gets_its_grant_as_soon_as_the_leader_regains_its_lease() {
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected an immediate grant");
     assert_eq!((&b.lease_grants[..], b.is_reply), (&[OWNERSHIP_EPOCH_1][..], true));
-    // The extra heartbeat is sent only once, and not for a lease that is renewed in time.
+    // The leader sends only one extra heartbeat to renew an expiring lease. It sends none if the
+    // regular heartbeat is early enough.
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(402), 1, 4, at_ms(400)), at_ms(403));
     assert_eq!(heartbeat_sent_to(&drain_outputs(&mut p), 2), None);
 }
@@ -514,7 +516,8 @@ fn owner_stops_answering_before_it_reports_a_release() {
             < released.expect("the release should be reported"),
         "{out:?}"
     );
-    // A late grant does not revive the released lease.
+    // The node has released the VIP group, so a delayed grant from the leader must not restore its
+    // lease.
     receive_heartbeat(
         &mut p,
         Heartbeat {
@@ -581,7 +584,8 @@ fn outgoing_leader_keeps_granting_leases_only_to_its_successor() {
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected a heartbeat");
     assert!(b.is_leader && b.leader_contact_deadline.is_some() && b.lease_grants.len() == 1);
-    // The leader grants nothing to itself or to a third node, even if the transfer is abandoned.
+    // The leader now grants leases only to the target of the leadership transfer, even if the
+    // transfer is abandoned.
     assign_group(&mut p, 3, 2);
     p.handle_timeout(at_ms(340));
     let out = drain_outputs(&mut p);
@@ -802,11 +806,12 @@ fn voting_stays_blocked_while_a_dead_leaders_lease_grants_may_be_valid() {
         assert!(p.handle_death_notice(death_notice_from(2, 102, granted_until), at_ms(503)));
         assert!(!p.may_vote(at_ms(620)) && p.may_vote(at_ms(621)));
         assert_eq!(p.no_vote_period_ends_at(), at_ms(621));
-        // The leader's exit is still recorded, so the election starts as soon as this node may vote
-        // again.
+        // The node still records that the leader has exited, so it starts an election as soon as it
+        // may vote.
         assert!(p.leader_died_at().is_some());
     }
-    // Here the last grant had expired before the newest heartbeat was sent.
+    // In this case, all leases that the leader granted had expired before its last heartbeat. The
+    // node may therefore vote at once.
     let mut p = follower_node();
     p.handle_death_notice(death_notice_from(2, 102, at_ms(499)), at_ms(503));
     assert!(p.may_vote(at_ms(503)));
@@ -874,8 +879,8 @@ fn grants_to_a_dead_process_are_released_immediately() {
         p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(260))
             && p.last_grant_expiry_for(NodeId(2)) <= at_ms(260)
     );
-    // The next process is accepted immediately, and the old death notice does not affect its
-    // grants.
+    // After the peer restarts, its new process is accepted immediately. The exit notification of
+    // the old process does not affect the new leases.
     receive_heartbeat(
         &mut p,
         Heartbeat { instance_id: 555, ..ack_heartbeat(2, at_ms(265), 1, 4, at_ms(255)) },
@@ -930,8 +935,8 @@ fn death_notice_is_published_before_the_first_heartbeat() {
 
 // Tests of nodes with a stalled thread or task.
 
-/// Runs node 2, which owns the group and follows node 1, for `seconds`. Calls `each` every 20 ms
-/// while all nodes are reachable.
+/// Simulates node 2 for `seconds` as the group's owner, with node 1 as the leader. All nodes stay
+/// reachable, and the callback `each` runs every 20 ms.
 fn run_follower(seconds: u64, each: impl FnMut(&mut LeaseCore, Instant)) -> LeaseCore {
     follower_with_leader_tables(9, seconds, each)
 }

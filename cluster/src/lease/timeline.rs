@@ -25,7 +25,8 @@ pub(super) struct LogTimelineTracker {
     pub(super) own_timeline: u64,
     /// The newest heartbeat of each node that is on another timeline.
     other_timeline_heartbeats: BTreeMap<NodeId, OtherTimelineHeartbeat>,
-    /// The node whose log history (timeline) replaces this node's, and the ID of that timeline.
+    /// The node whose Raft log will replace this node's diverged log, and the ID of its log
+    /// history.
     winning_node_and_timeline: Option<(NodeId, u64)>,
 }
 
@@ -43,9 +44,9 @@ struct OtherTimelineHeartbeat {
 pub(super) enum TimelineReaction {
     /// This node starts to abandon its log history in favour of the sender's.
     StartYielding,
-    /// The sender's log history (timeline) takes precedence, but this node takes no new action.
-    /// Either it is already discarding its own log, or the sender has not received a heartbeat from
-    /// this process yet.
+    /// The sender's Raft log takes precedence over this node's diverged log, but no action is
+    /// needed now. Either this node is already discarding its log, or the sender has not received a
+    /// heartbeat from this process yet.
     HigherTimelineSeen,
     /// This node announces its addresses again, because clients may have cached the other node's
     /// MAC address.

@@ -39,16 +39,16 @@ pub use withdrawal::RouteWithdrawal;
 /// How long another node must be clearly more ready than this one before a group moves or this node
 /// withdraws its routes. The delay gives all nodes time to measure and report the same event.
 pub const READINESS_FAILOVER_DELAY: Duration = Duration::from_millis(500);
-/// The failover delay if another node is more ready only because of a health check in the group's
-/// `track` list. It can be shorter than the normal delay, because `fall` has already confirmed the
-/// failure, and the other balancers repeat their checks as soon as they learn of it.
+/// The failover delay when the only fault is a failed health check from the group's `track` list.
+/// It can be shorter than the normal delay, because the `fall` threshold has already confirmed the
+/// failure. The other balancers also repeat their checks as soon as they learn of it.
 const TRACKED_CHECK_FAILOVER_DELAY: Duration = Duration::from_millis(200);
 
 /// A node's readiness for all groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
-    /// The configuration revision for which the node counted the services that it cannot serve.
-    /// Counts from different revisions are not comparable.
+    /// The configuration revision for which this readiness was measured. Measurements from
+    /// different revisions cannot be compared.
     pub config_revision: u64,
     /// The groups for which the node is not fully ready.
     pub unready_groups: BTreeMap<GroupId, GroupReadiness>,
@@ -72,14 +72,15 @@ pub struct GroupReadiness {
     /// The number of services that the node cannot serve or may be unable to serve. A service is
     /// counted once for each readiness condition that fails or is uncertain.
     pub unready_services: u32,
-    /// The readiness signals that contribute to `failing_services`.
+    /// The readiness conditions that are failing. `failing_services` counts the affected services.
     pub failing_signals: ReadinessSignals,
-    /// The readiness signals that contribute to `unready_services`.
+    /// The readiness conditions that are failing or uncertain. `unready_services` counts the
+    /// affected services.
     pub unready_signals: ReadinessSignals,
     /// Whether the node has withdrawn its routes for this `all_active` group.
     pub routes_withdrawn: bool,
-    /// Whether the node lost the group because of a fault that only an active node can detect, and
-    /// has not served the group since. The leader prefers other nodes as the owner.
+    /// Whether the node failed the last time that it served this VIP group, with a fault that a
+    /// standby cannot detect. The leader then prefers other nodes as the owner.
     pub has_failed_trial: bool,
 }
 

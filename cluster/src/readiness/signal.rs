@@ -28,7 +28,7 @@ pub enum ReadinessSignal {
     OwnerHook = 9,
     /// The group's tracked checks pass on this node.
     Track = 10,
-    /// The node can deliver the group's VIPs to its own programs.
+    /// The node can deliver traffic for the group's VIPs to local processes.
     LocalDelivery = 11,
 }
 

@@ -23,15 +23,15 @@ use std::time::Duration;
 use super::{GroupReadiness, ReadinessSignal, ReadinessSignals};
 use crate::time::Instant;
 
-/// How long a readiness signal counts as uncertain after it has stopped failing. After an outage on
-/// all nodes, this gives the owner time to recover too.
+/// How long a readiness condition counts as uncertain after it has recovered. After an outage on
+/// all nodes, this gives the owner time to recover too and avoids a needless failover.
 const SIGNAL_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// The initial and the maximum time for which a node counts as unready after it has lost a group,
-/// if a standby can also detect the fault.
+/// The initial and the maximum backoff after a node has lost a VIP group. The node counts as
+/// unready during the backoff. These values apply to faults that a standby can also detect.
 const INITIAL_AND_MAX_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// The initial and the maximum time for which a node counts as unready after it has lost a group,
-/// if only an owner can detect the fault. These times are longer than for other faults, because
-/// each failed takeover may interrupt the service.
+/// The initial and the maximum backoff after a node has lost a VIP group through a fault that only
+/// an owner can detect. The backoff is longer than for other faults, because each failed takeover
+/// may interrupt the service.
 const OWNER_ONLY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 /// How long a node must serve a group without a fault before its earlier failure as the owner is
 /// forgotten. This covers at least two queries to the routing daemon.
@@ -39,8 +39,8 @@ const TRIAL_TIME: Duration = Duration::from_secs(6);
 /// Each time that a node loses a group again, the time for which it counts as unready (its backoff)
 /// is multiplied by this factor.
 const BACKOFF_FACTOR: u32 = 4;
-/// A node's earlier losses of a group stop lengthening its backoff once the last backoff has been
-/// over for this long.
+/// A node's backoff grows each time that it loses a VIP group. It returns to its initial value this
+/// long after the last backoff has ended.
 const OWNERSHIP_LOSS_HISTORY_TTL: Duration = Duration::from_secs(3600);
 
 /// The current result of one readiness signal for one VIP group.
@@ -50,8 +50,8 @@ pub struct ReadinessMeasurement {
     pub signal: ReadinessSignal,
     /// The number of services for which the signal fails.
     pub failing_services: u32,
-    /// The number of services, in addition to the failing ones, for which the result of this
-    /// readiness check is not known yet.
+    /// The number of services for which this readiness check has no result yet. Failing services
+    /// are not included.
     pub uncertain_services: u32,
     /// How long the signal may fail before a node that serves the group reports it as failing.
     pub grace_period: Duration,
@@ -164,8 +164,8 @@ impl GroupReadinessTracker {
         readiness
     }
 
-    /// Returns the readiness signals that failed when this node last served the group, and how long
-    /// their backoff still lasts.
+    /// Returns the readiness conditions that failed when this node last served the VIP group. Also
+    /// returns the remaining backoff time.
     pub fn failed_trial(&self, now: Instant) -> Option<(ReadinessSignals, Duration)> {
         let failed = || self.history_by_signal.iter().filter(|(_, history)| history.has_failed_trial);
         let signals: ReadinessSignals = failed().map(|(signal, _)| *signal).collect();

@@ -49,6 +49,7 @@ pub(super) enum Event {
     Wakeup,
     /// Hand over all groups and the leadership, then reply.
     StepDown(oneshot::Sender<()>),
-    /// Hand over all groups and the leadership, then exit.
+    /// Hand over this node's VIP groups and Raft leadership to other nodes, then stop the Raft
+    /// thread.
     Stop,
 }

@@ -236,9 +236,9 @@ impl ClusterHandle {
         }
     }
 
-    /// Returns a channel whose value is true while this node of a two-node cluster needs to check
-    /// on its peer. During that time, the caller must probe the service network repeatedly and
-    /// report each result to [`ClusterHandle::report_network_probe`].
+    /// Returns a channel that signals when the service network must be probed to check on the peer
+    /// in a two-node cluster. While the value is true, the caller must probe repeatedly and pass
+    /// each result to [`ClusterHandle::report_network_probe`].
     pub fn watch_network_probe_needed(&self) -> watch::Receiver<bool> {
         self.operations.watch_network_probe_needed()
     }

@@ -38,12 +38,12 @@ const MAX_DATAGRAM_LEN: usize = 2048;
 /// Maximum number of datagrams to read before checking deadlines again, so that a flood cannot
 /// delay a heartbeat.
 const MAX_DATAGRAMS_PER_BATCH: usize = 64;
-/// Highest node ID to try when checking whether an undecryptable heartbeat was addressed to another
-/// node. The limit keeps the check below a quarter of a millisecond.
+/// An undecryptable heartbeat may have been meant for another node, so decryption is retried with
+/// each node ID up to this one. The limit keeps the check below a quarter of a millisecond.
 const MAX_NODE_ID_TO_TRY_DECRYPTING: u64 = 64;
 
-/// Placeholder source address for datagrams that arrive over the service network (the second path)
-/// and so have no address on the cluster network.
+/// The placeholder source address for datagrams on the backup heartbeat path. They arrive over the
+/// service network and have no cluster network address.
 const SECOND_PATH_PLACEHOLDER_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
@@ -85,9 +85,9 @@ pub(super) struct HeartbeatThread {
     pub(super) lease_duration: Duration,
     /// The second heartbeat path of a two-node cluster, which runs over the service network.
     pub(super) backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
-    /// The shared memory for the message that announces this process's exit (death notice), and a
-    /// separate cipher for that message. Most of these messages are never sent, so their nonce
-    /// counters would be useless for replay protection.
+    /// The shared memory that holds this process's prepared exit notification, and the cipher that
+    /// encrypts it. The cipher is separate because most prepared notifications are never sent, so
+    /// their nonce counters are useless for replay protection.
     pub(super) death_notice: Option<(Arc<DeathNoticeMemory>, MessageCipher)>,
 }
 
@@ -202,8 +202,8 @@ impl HeartbeatThread {
             return false;
         };
         if kind == MessageKind::DeathNotice {
-            // The notification that a process has exited never becomes untrue, so it needs no
-            // replay protection.
+            // An exit notification needs no replay protection, because a process that has exited
+            // never comes back.
             if let Some(notice) = DeathNotice::decode(&opened.plaintext)
                 && lock_or_panic(&self.lease_core).handle_death_notice(notice, clock::monotonic_now())
             {
@@ -235,8 +235,8 @@ impl HeartbeatThread {
                 return true;
             }
             if message.get_msg_type() == MessageType::MsgHeartbeat {
-                // The leader sends this message once per heartbeat interval, so the Raft thread can
-                // do its periodic work in the same wake-up.
+                // The leader sends a Raft heartbeat once per interval, which wakes the Raft thread.
+                // Run that thread's timers at the same time to save a second wake-up.
                 lease_core.record_raft_thread_wakeup();
                 self.raft_wakeup_flag.store(true, Ordering::Release);
             }

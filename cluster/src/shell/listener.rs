@@ -19,8 +19,8 @@ use crate::own_ports::ListenerConnectionFilter;
 /// Maximum number of concurrent unauthenticated connections. This is more than the nodes of a
 /// cluster open at once, and a small share of the process's file descriptors.
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 64;
-/// The maximum lifetime of an unauthenticated connection. It is longer than a new machine has to
-/// wait when it replaces a failed node by means of a join code.
+/// The maximum lifetime of an unauthenticated connection. It is long enough for a new machine to
+/// replace a failed node with a join code.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay after `accept` fails. The likely cause is a lack of file descriptors, so an immediate
 /// retry would fail too.

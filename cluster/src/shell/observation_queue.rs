@@ -18,8 +18,8 @@ pub(super) struct HealthCheckResultQueue {
 }
 
 impl HealthCheckResultQueue {
-    /// Queues results. Returns true if they are the first pending ones, in which case the caller
-    /// must wake the Raft thread.
+    /// Queues health check results. Returns true if the queue was empty before, in which case the
+    /// caller must wake the Raft thread.
     pub(super) fn add(&self, observations: Vec<HealthObservation>) -> bool {
         let mut newest = lock_or_panic(&self.latest_results);
         newest.extend(observations.into_iter().map(|o| (o.backend, o)));

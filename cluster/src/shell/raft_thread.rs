@@ -41,7 +41,8 @@ const CHECK_RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_SLEEP: Duration = Duration::from_millis(250);
 /// How long a graceful shutdown waits for other nodes to take over.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Additional shutdown time while a cloud provider's API moves addresses. Most providers need less.
+/// How much longer a shutdown may wait while a cloud provider's API moves the VIPs to the new
+/// owner. Most providers are faster.
 const ADDRESS_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// State of the Raft thread.
@@ -95,8 +96,8 @@ impl RaftThread {
         raise_thread_priority();
         let mut stop_at = None;
         let mut stepping_down: Option<(Instant, Vec<oneshot::Sender<()>>)> = None;
-        // Whether anything other than timers and Raft heartbeats has been handled since the
-        // heartbeat thread was last woken.
+        // Whether the heartbeat thread may have new work since it was last woken. Timers and Raft
+        // heartbeats do not set this flag.
         let mut was_active = true;
         loop {
             was_active |= self.process_outputs();
@@ -108,8 +109,9 @@ impl RaftThread {
             if was_active || has_output || has_suspended_grants {
                 self.heartbeat_thread_waker.wake();
             }
-            // While lease grants are suspended, a timer may resume them without queuing any output.
-            // Wake the heartbeat thread anyway, so that it renews the leases promptly.
+            // Lease grants may be suspended for a leadership transfer, and a timer may resume them
+            // without producing output. Wake the heartbeat thread anyway, so that it renews the
+            // leases promptly.
             was_active = has_suspended_grants;
             self.publish_cluster_view();
             let must_end = lock_or_panic(&self.raft_core.lease_core()).exit_reason();
@@ -177,8 +179,8 @@ impl RaftThread {
         writer.close();
     }
 
-    /// Returns whether a graceful shutdown with the deadline `at` should stop waiting for a
-    /// takeover.
+    /// Returns whether a graceful shutdown should stop waiting for another node to take over. `at`
+    /// is the deadline, which is extended while the network is still moving VIPs.
     fn shutdown_timed_out(&self, at: Instant) -> bool {
         let now = clock::monotonic_now();
         now >= at
@@ -337,7 +339,8 @@ impl RaftThread {
         notes.push(note);
     }
 
-    /// Publishes the cluster view if anything other than its durations has changed.
+    /// Publishes the cluster status if it has changed. Fields that only measure elapsed or
+    /// remaining time do not count as changes.
     fn publish_cluster_view(&mut self) {
         let view = self.cluster_view_builder.build(&self.raft_core);
         self.log_new_warnings();

@@ -47,8 +47,8 @@ fn mark_authenticated(authenticated: Option<&AuthenticatedFlag>) {
     }
 }
 
-/// Builds the `Unauthenticated` status, which reveals nothing that the caller does not already
-/// know. [`super::client::Client`] reacts to it by repeating the handshake.
+/// Converts a decryption error into the gRPC status `Unauthenticated`. The status reveals nothing
+/// new to the caller. [`super::client::Client`] reacts to it by repeating the handshake.
 fn unauthenticated_status(e: DecryptError) -> Status {
     Status::unauthenticated(e.to_string())
 }
@@ -93,7 +93,8 @@ impl Peer for PeerService {
                 return Err(Status::resource_exhausted("the Raft message exceeds the maximum size"));
             }
             bytes.extend_from_slice(&piece.data);
-            // An empty message only authenticates the connection.
+            // Do not decode an empty Raft message. Peers send one only to authenticate the
+            // connection.
             if piece.last && !bytes.is_empty() {
                 let message =
                     Message::decode(bytes.as_slice()).map_err(|e| Status::invalid_argument(e.to_string()))?;
@@ -138,8 +139,8 @@ impl Peer for PeerService {
     }
 }
 
-/// Verifies that all chunks of a Raft stream come from one encryption session and are numbered
-/// without gaps.
+/// Large Raft messages are split into encrypted chunks on the gRPC stream. This type verifies that
+/// all chunks come from one encryption session and that none is missing.
 #[derive(Default)]
 struct ChunkSequence(Option<(SessionId, u64)>);
 

@@ -54,8 +54,8 @@ pub struct PairSettings {
 
 impl PairSettings {
     /// Returns the settings for a node that is not part of a two-node cluster. Such a node never
-    /// enters standalone mode on its own, so it never has to save configuration changes before it
-    /// rejoins.
+    /// enters standalone mode automatically, so it needs no way to save diverged configuration
+    /// changes.
     pub fn for_unpaired_node() -> PairSettings {
         PairSettings {
             peer_loss_policy: PairPolicy::Safety,

@@ -13,7 +13,8 @@ use crate::time::Instant;
 /// Minimum interval between log messages about stalls. A new longest stall is always logged.
 const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Statistics of heartbeat thread stalls longer than half a lease, since the process started.
+/// Statistics of the heartbeat thread's stalls since the process started. Only stalls longer than
+/// half the lease duration are counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StallStats {
     pub count: u64,

@@ -44,8 +44,8 @@ use crate::store::{self, Store};
 
 /// How long in-flight responses may take to complete during a graceful shutdown.
 const GRACEFUL_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a tokio task reports that the runtime is responsive. Several reports fit into the
-/// timeout after which the node treats the runtime as stalled.
+/// How often a tokio task reports that the runtime is responsive. The interval is several times
+/// shorter than the timeout for detecting a stalled runtime.
 const RUNTIME_LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent calls on one connection: one message stream plus requests. The
@@ -139,8 +139,8 @@ fn start_with_store_and_sockets(
     let observed = Arc::new(HealthCheckResultQueue::default());
     let waker = Waker::new().map_err(system("failed to create an eventfd"))?;
     let (stop, raft_wakeup) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    // Datagrams and gRPC calls use separate ciphers, each with its own nonce counter. A shared
-    // counter would leave gaps in the sequence that each anti-replay window sees.
+    // Datagrams and gRPC calls use separate ciphers. With one shared nonce counter, the anti-replay
+    // window of each transport would see gaps.
     let datagrams = Arc::new(MessageCipher::new(&settings.cluster_secret)?);
     let calls = Arc::new(MessageCipher::new(&settings.cluster_secret)?);
 
@@ -367,8 +367,8 @@ impl ClusterOperations for RunningCluster {
                 Request::Join { .. } | Request::Leave { .. } => None,
             };
             if let Some(why) = unreadable {
-                // A leader that runs an older release could only reply that it cannot decode the
-                // command.
+                // Reject the command here instead of forwarding it. A leader on an older release
+                // would be unable to decode it.
                 return Err(RequestError::InvalidState(why));
             }
             let question = wire::encode_request(self.local_node_id, &PeerRequest::Request(request));

@@ -28,8 +28,8 @@ const MAX_QUEUED_MESSAGES: usize = 256;
 /// Maximum size of one chunk of a Raft message: large enough for low overhead and below gRPC's
 /// default limit of 4 MiB.
 const MAX_CHUNK_LEN: usize = 512 << 10;
-/// Maximum number of message chunks queued in the gRPC transport. This bounds the memory that a
-/// slow peer can tie up.
+/// Raft messages are split into chunks, and at most this many chunks are queued on a gRPC stream.
+/// This bounds the memory that a slow peer can tie up.
 const MAX_QUEUED_CHUNKS: usize = 8;
 /// How long sending one chunk may block before the stream is closed.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -143,7 +143,8 @@ impl RaftStreamTask {
 
     /// Sends messages over one stream until the stream fails or the queue is closed.
     async fn send_messages(&mut self, connection: Connection, first: Option<Message>) -> Result<(), String> {
-        // Each stream has its own cipher, whose message counter numbers the chunks.
+        // Each gRPC stream has its own cipher, so the cipher's counter also serves as the sequence
+        // number of the Raft message chunks.
         let cipher = MessageCipher::new(&self.cluster_key).map_err(|e| e.to_string())?;
         let (pieces, body) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let mut client = connection.client;

@@ -157,7 +157,8 @@ async fn replayed_requests_and_streams_are_rejected() {
         let piece = Piece { data: data.to_vec(), last }.encode_to_vec();
         Sealed { data: stream.encrypt(MessageKind::RaftStream, &connection.server_session_id, &piece) }
     };
-    // Each chunk is an otherwise empty message from node 2.
+    // Record three encrypted Raft messages to replay later. Each sets only the sender field, to
+    // node 2.
     let recorded = [1, 2, 3].map(|_| piece(&[0x18, 2], true));
     let mut client = connection.client.clone();
     let mut play = async |pieces: Vec<Sealed>| client.messages(tokio_stream::iter(pieces)).await.map(drop);
@@ -165,7 +166,8 @@ async fn replayed_requests_and_streams_are_rejected() {
     for _ in &recorded {
         assert!(matches!(next_event(&received).await, Event::RaftMessage(_)));
     }
-    // Replay the whole stream, only its tail, and the stream with a chunk missing.
+    // Replay the recorded messages in three ways: all of them, without the first, and without the
+    // second.
     for pieces in [recorded.to_vec(), recorded[1..].to_vec(), vec![recorded[0].clone(), recorded[2].clone()]]
     {
         assert_eq!(

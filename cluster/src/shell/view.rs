@@ -44,7 +44,8 @@ pub struct ClusterView {
     pub warnings: Vec<Warning>,
     /// Stall statistics of this node's heartbeat thread.
     pub heartbeat_stall_stats: StallStats,
-    /// The time on this node's clock to which all durations in the view refer.
+    /// The local time at which this view was created. All durations in the view are relative to
+    /// this time.
     pub snapshot_taken_at: Instant,
 }
 
@@ -56,9 +57,9 @@ pub struct MemberView {
     pub node: NodeIdentity,
     /// The node's Raft ID, or `None` if it is not a member.
     pub raft_id: Option<u64>,
-    /// Whether the node is a Raft voter. The member list must contain the node exactly once, under
-    /// the Raft ID that its running process uses, if it has one. A node that lost its disk is
-    /// therefore not a voter until its new Raft ID has replaced the old one.
+    /// Whether the node is a Raft voter. This requires exactly one entry for the node in the member
+    /// list. If the node is running, that entry must have its current Raft ID. A node that lost its
+    /// disk is therefore not a voter until its new Raft ID has replaced the old one.
     pub is_voter: bool,
     /// Whether a heartbeat from the node arrived recently. Always `true` for the local node.
     pub alive: bool,
@@ -140,7 +141,8 @@ impl QuorumKind {
             (0 | 1, PairPolicy::Safety) => QuorumKind::PairSafety,
             (0 | 1, PairPolicy::Availability) => QuorumKind::PairAvailability,
             (2, PairPolicy::Availability) if pair_status.is_pair => QuorumKind::PairAvailability,
-            // Two voters that are not a pair of balancers always wait for each other.
+            // In any other cluster with two voters, neither node continues automatically without
+            // the other.
             (2, _) => QuorumKind::PairSafety,
             _ => QuorumKind::Witness,
         }

@@ -69,8 +69,8 @@ impl ClusterViewBuilder {
         let members = self.member_views(view.raft_id, state, lease_core);
         let replaced = members.iter().filter(|m| m.raft_id.is_some() && !m.is_voter && m.alive).filter(|m| {
             let entries = state.members.iter().filter(|p| p.node.id == m.node.id);
-            // A node that is listed only as a non-voter has just joined. It has not replaced a lost
-            // store, so it needs no warning.
+            // Warn only about nodes that are listed as voters. A node that is listed only as a
+            // non-voter has just joined and has not lost a Raft store.
             entries.clone().any(|p| p.voter)
         });
         let replaced: Vec<Warning> =
@@ -128,7 +128,8 @@ impl ClusterViewBuilder {
             id,
             name: format!("node {}", id.0),
             role: komainu_proto::domain::Role::Balancer,
-            // A node that is not a member and sends no heartbeats can only come from the node file.
+            // The listed node is not a member and sends no heartbeats, so take its address from the
+            // local configuration file.
             address: self
                 .peers
                 .iter()
@@ -149,7 +150,8 @@ impl ClusterViewBuilder {
 }
 
 impl ClusterView {
-    /// Returns whether two views are equal apart from their durations.
+    /// Returns whether two cluster views are equal, ignoring fields that only measure elapsed or
+    /// remaining time.
     pub(super) fn equals_ignoring_time(&self, other: &ClusterView) -> bool {
         let member = |m: &MemberView| MemberView {
             since_last_heartbeat: m.since_last_heartbeat.map(|_| Duration::ZERO),

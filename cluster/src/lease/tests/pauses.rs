@@ -37,7 +37,8 @@ fn detected_pause_ends_all_leases_before_any_other_output() {
         !p.may_vote(at_ms(379)),
         "grants to other nodes may last until the dropped lease would have expired"
     );
-    // The remaining queued heartbeats do not restore the lease, whatever they acknowledge.
+    // More heartbeats were queued during the pause. Their acknowledgements must not restore the
+    // lease.
     for later in [346, 1_000, 5_300] {
         receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(later), 1, 4, at_ms(304)), at_ms(306));
     }
