@@ -151,8 +151,8 @@ fn route_to_vip_owner(links: &[LinkInfo], vip: IpAddr) -> ProxyReplyRoute {
     index.map_or(ProxyReplyRoute::VipOwner(vip), |index| ProxyReplyRoute::InsideVipOwner(index, vip))
 }
 
-/// Returns the inside interface whose subnet is the longest prefix match for `vip`. Returns `None`
-/// if the service interface (the first of `links`) matches at least as well.
+/// Returns the inside interface that is up and has the longest prefix match for `vip`. Returns
+/// `None` if a subnet of the service interface (the first of `links`) contains `vip`.
 fn inside_link_of(links: &[LinkInfo], vip: IpAddr) -> Option<&LinkInfo> {
     let common_bits = |own: IpAddr| match (own, vip) {
         (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
