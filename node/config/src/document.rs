@@ -110,8 +110,8 @@ pub fn parse(file: &str, text: &str) -> Result<ParsedDocument, ConfigError> {
     Ok(ParsedDocument { document: read.value, field_line_numbers: FieldLineNumbers(read.field_line_numbers) })
 }
 
-/// Builds a configuration struct from explicitly given fields and from the keys that
-/// `komainu_proto::keys` declares for it. Those keys are read from `$section`.
+/// Builds a configuration struct. Some fields are passed to the macro. The other fields are
+/// declared in `komainu_proto::keys` and are read from the TOML table `$section`.
 macro_rules! read {
     (
         { $section:ident => $name:ident { $($own:ident: $own_value:expr),* } }
@@ -207,7 +207,8 @@ impl FromToml for Ports {
 
 impl FromToml for LocalPort {
     fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
-        // A number gets the error that shows the syntax, because quotes alone would not correct it.
+        // Parse an integer as text too, so that the error shows the expected port syntax. The usual
+        // advice to add quotes would not fix the value.
         let text =
             if value.is_integer() { format_value(value) } else { String::from_toml(value, field, note)? };
         text.parse().map_err(|e: PortsError| note(field, format_value(value), e.reason, e.action)).ok()
@@ -283,8 +284,8 @@ fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Opt
     let written = service.contains_key(table);
     let Some(mut section) = service.section(table) else { return (!written).then_some(None) };
     if is_tcp {
-        // The keys of mode `http` are still read, so that validation can tell the user what to use
-        // instead.
+        // In mode `tcp`, suggest only the keys of that mode for a misspelled key. The keys of mode
+        // `http` are still parsed, so that validation can tell the user what to use instead.
         section.limit_key_suggestions(&TCP_KEYS);
     }
     let http: Option<Http> = http_keys!(read { section => Http {} });

@@ -141,8 +141,9 @@ fn pkcs7_error(form: &str, file: &impl Display) -> FileError {
     FileError::new("this is a PKCS #7 file (.p7b), which contains certificates but no key", action)
 }
 
-/// Reads the required path `key`. If `check_files` is set, also checks that the file contains an
-/// item with the PEM label `kind`. `missing` is the suggested fix if the key is absent.
+/// Reads the path of a certificate or key file from the required setting `key`. If `check_files` is
+/// set, the file must contain a PEM block with the label `kind`. `missing` is the suggested fix if
+/// the setting is absent.
 pub fn read_pem_path(
     section: &mut TomlSection<'_>,
     key: &'static str,

@@ -16,7 +16,8 @@ pub struct MissingDelimiter {
     pub reason: String,
     /// The suggested fix.
     pub suggested_fix: String,
-    /// Whether the parser misread the rest of the file, which makes its later errors meaningless.
+    /// Whether the missing delimiter made the TOML parser misread the rest of the file. The
+    /// parser's later errors are then meaningless.
     pub causes_later_errors: bool,
 }
 

@@ -17,8 +17,8 @@ pub const MAX_TABLES_PER_ARRAY: usize = 32_768;
 /// The maximum number of errors that are reported for one file.
 pub const MAX_REPORTED_ERRORS_PER_FILE: usize = 100;
 
-/// The maximum number of `[`, `{` and `.` in TOML, outside strings and comments. Each can create a
-/// table or an array.
+/// The maximum number of `[`, `{` and `.` characters in a TOML text, excluding strings and
+/// comments. Each of these characters can make the parser allocate a table or an array.
 const MAX_TOML_TABLES_AND_ARRAYS: usize = 125_000;
 /// The maximum number of TOML tokens, including whitespace, newlines and comments. The parser
 /// keeps 48 bytes for each.

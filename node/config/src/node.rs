@@ -38,16 +38,18 @@ const DEFAULT_DATA_DIR: &str = "/var/lib/komainu";
 pub const DEFAULT_RUN_DIR: &str = "/run/komainu";
 /// The file name of the admin socket in `run_dir`.
 pub const SOCKET_NAME: &str = "admin.sock";
-/// The highest node ID. The remaining bits of the Raft ID hold the node's incarnation number.
+/// The highest node ID, which fits into 16 bits. A Raft ID combines the node ID with an incarnation
+/// number, which needs the remaining bits.
 const MAX_NODE_ID: u64 = 65535;
 /// The maximum length of a node name in bytes, as for DNS labels (RFC 1035 §2.3.4). Heartbeats
 /// carry the name.
 const MAX_NODE_NAME_LEN: usize = 63;
 /// The maximum length of an interface name in bytes: IFNAMSIZ − 1 (if_nametoindex(3)).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
-/// The range of `announce_ms`. The minimum leaves time to announce
-/// [`MAX_ANNOUNCED_ADDRESSES`](komainu_packet::announce::MAX_ANNOUNCED_ADDRESSES) addresses, and
-/// the maximum is the shortest MAC ageing time of switches.
+/// The allowed range of `announce_ms`, the interval between gratuitous ARP announcements. The
+/// minimum leaves time to announce
+/// [`MAX_ANNOUNCED_ADDRESSES`](komainu_packet::announce::MAX_ANNOUNCED_ADDRESSES) addresses. The
+/// maximum is the shortest MAC ageing time of switches.
 const ANNOUNCE_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(60);
 /// The crate names that Komainu's log targets start with.
 const LOG_TARGET_CRATE_NAMES: [&str; 5] =
@@ -177,8 +179,8 @@ pub struct Peer {
     pub id: NodeId,
     /// The peer's address for gRPC and heartbeats.
     pub address: SocketAddr,
-    /// The peer's role, if the node file specifies one. A join code for this peer assigns this
-    /// role.
+    /// The peer's role, if `node.toml` specifies one. A machine that joins as this peer with a join
+    /// code gets this role.
     pub role: Option<Role>,
 }
 
@@ -215,9 +217,9 @@ impl NodeConfig {
         Self::parse_and_check(&file, &text, true)
     }
 
-    /// Works like [`Self::load`], but skips the checks of referenced files if the node has run
-    /// before. Such a node starts even if a certificate file is now missing or invalid. It disables
-    /// the affected feature and shows a warning.
+    /// Loads `node.toml` like [`Self::load`], but checks the referenced files only on the node's
+    /// first start. On later starts, a missing or invalid certificate file only disables the
+    /// affected feature and causes a warning.
     ///
     /// # Errors
     /// Returns all other errors.

@@ -24,11 +24,12 @@ use crate::secrets;
 use crate::smart_quotes;
 use crate::syntax;
 
-/// The maximum number of lines whose syntax errors are explained. Each explanation scans the text
-/// from the start.
+/// The maximum number of lines with a syntax error that get a detailed explanation. The number is
+/// limited because each explanation rescans the file from the start.
 const MAX_SYNTAX_ERROR_LINES: usize = 20;
-/// The number of bytes at the start of a file that are searched for multiple syntax errors. Beyond
-/// them, only the first error is reported, because the parser can produce an error for every byte.
+/// All syntax errors are reported for this many bytes at the start of a file. For the rest of the
+/// file only the first error is reported, because the TOML parser can produce an error for every
+/// byte.
 const MAX_SYNTAX_SCAN_BYTES: usize = 64 << 10;
 
 /// A TOML file that is being read, with the errors found so far.
@@ -41,7 +42,8 @@ pub struct TomlSource<'a> {
     /// The error message if the text exceeds a size limit. `text` is then empty.
     size_limit_error: Option<String>,
     errors: RefCell<Vec<FieldError>>,
-    /// Whether this is the wrong kind of file, in which case further errors are not recorded.
+    /// Whether the user supplied the wrong kind of configuration file. No further errors are
+    /// recorded in that case.
     is_wrong_file_type: Cell<bool>,
     /// The line number of each field that was read, by field path.
     field_line_numbers: RefCell<BTreeMap<String, usize>>,
@@ -291,7 +293,8 @@ pub struct TomlSection<'a> {
     path: String,
     span: Range<usize>,
     known_keys: Vec<&'static str>,
-    /// The keys that are suggested for an unknown key. `None` stands for all known keys.
+    /// The valid keys that the error for an unknown key may suggest. If this is `None`, the error
+    /// may suggest any known key.
     suggested_keys: Option<&'static [&'static str]>,
 }
 
@@ -428,8 +431,8 @@ impl<'a> TomlSection<'a> {
         self.table.get(key).is_some_and(|value| value.get_ref().is_integer())
     }
 
-    /// Records that the value of `key` is invalid. If the key is absent, the error points at this
-    /// table.
+    /// Records an error for the value of `key`. If the key is absent, the error has the line number
+    /// of this TOML table.
     pub fn reject_value(&self, key: &str, reason: impl Into<String>, action: impl Into<String>) {
         let value = self.table.get(key);
         let span = value.map_or_else(|| self.span.clone(), Spanned::span);
@@ -499,7 +502,8 @@ impl<'a> TomlSection<'a> {
                 Some(meant) => format!("did you mean \"{meant}\"?"),
                 None => format!("valid keys are: {}", suggested.join(", ")),
             };
-            // Without a similar known key, nothing indicates whether the value is a secret.
+            // Hide the value of an unknown key if it may be a secret. If the key resembles no known
+            // key, assume that the value is a secret.
             let may_be_secret = secrets::may_hold_secret(name) || meant.is_none_or(secrets::is_secret_field);
             let shown = match value.get_ref() {
                 _ if may_be_secret => None,
@@ -651,7 +655,8 @@ impl FromToml for IpAddr {
 
 impl FromToml for SocketAddr {
     fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
-        // Error messages suggest the ports that the example files use.
+        // Choose the port for the example address in error messages. It matches the port in the
+        // example configuration files.
         let port = match field.split('.').next() {
             Some("admin") => 7801,
             Some("metrics") => 7802,

@@ -28,14 +28,15 @@ pub fn is_secret_field(field: &str) -> bool {
 
 /// Returns whether an unknown key, or a line that could not be parsed, may hold a secret.
 pub fn may_hold_secret(text: &str) -> bool {
-    // These keys are common and hold a path, a boolean or a pattern.
+    // Ignore `secret_file`, `passthrough` and `expect_body`. These common keys look sensitive, but
+    // hold only a path, a boolean or a pattern.
     let text = text.to_ascii_lowercase().replace("secret_file", "").replace("passthrough", "");
     let text = text.replace("expect_body", "");
     SECRET_INDICATOR_WORDS.iter().any(|hint| text.contains(hint))
 }
 
-/// Returns whether line `number` (starting at 1) may hold a secret, judging by the line itself and
-/// by the lines that opened the arrays and inline tables around it.
+/// Returns whether line `number` (starting at 1) may contain a secret. If the line is inside an
+/// array or inline table, the line that opens the array or table is checked too.
 pub fn line_may_hold_secret(text: &str, number: usize) -> bool {
     let lines: Vec<&str> = text.lines().take(number).map(str::trim).collect();
     let Some((line, before)) = lines.split_last() else { return false };

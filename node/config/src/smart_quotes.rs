@@ -31,8 +31,9 @@ pub fn normalise_quotes_and_spaces(text: &str) -> String {
     }
     let mut out = String::with_capacity(text.len());
     let mut rest = text.as_str();
-    // Each unterminated string is scanned to the end of its line. Normalisation stops when those
-    // scans add up to several times the text, which keeps the total time linear.
+    // Limit the total number of scanned bytes to a few times the text length, so that the running
+    // time stays linear. The limit is needed because each unterminated string is scanned to the end
+    // of its line.
     let mut scan_budget = 4 * text.len() + 1024;
     while let Some(c) = rest.chars().next() {
         // Drop a Markdown code fence that was copied with the text.

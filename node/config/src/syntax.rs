@@ -22,7 +22,8 @@ const NON_TOML_FORMATS: &[(&str, &str, &str)] = &[
 /// The maximum length in bytes of a line that an error message quotes. A longer line may be a whole
 /// file, including password hashes.
 const MAX_QUOTED_LINE_LEN: usize = 300;
-/// The number of levels of a table name that [`find_repeated_table`] checks. Valid files have two.
+/// The maximum nesting depth of TOML tables that [`find_repeated_table`] checks. A valid file has
+/// two levels, as in `service.health`.
 const MAX_TABLE_DEPTH: usize = 4;
 /// The suggested fix for a file that has lost its newlines.
 const RESTORE_NEWLINES_ADVICE: &str =
@@ -73,7 +74,7 @@ pub struct SyntaxExplanation {
     pub reason: String,
     /// The suggested fix.
     pub suggested_fix: String,
-    /// Whether the explanation may repeat a part of the line, which could be a secret.
+    /// Whether the explanation may contain text from the invalid line. That text could be a secret.
     pub may_quote_line: bool,
 }
 

@@ -13,7 +13,8 @@ use tonic::Status;
 use crate::form::{FormFields, split_words};
 use crate::page::encode_query;
 
-/// A routine action that has a preview page.
+/// An operation that a user can perform in the console, such as draining a backend. The console
+/// shows a preview first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Sets a backend's administrative state.
@@ -40,7 +41,7 @@ pub(super) enum Action {
     SetUserRole { user: String, role: UserRole },
     /// Removes a user.
     RemoveUser { user: String },
-    /// Installs a certificate that is waiting in [`crate::uploads`].
+    /// Installs an uploaded certificate, which [`crate::uploads`] holds until then.
     InstallCertificate { certificate: String, upload_id: String },
     /// Orders a certificate with ACME. If `hosts` is empty, the hosts of the certificate's previous
     /// order are used.

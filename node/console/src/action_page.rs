@@ -35,7 +35,8 @@ const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 struct ActionPreviewPage {
     layout: PageLayout,
     effect: ActionEffect,
-    /// The fields of the original request, which the page submits again.
+    /// The form fields that requested the preview. The preview page submits them again to perform
+    /// the action.
     fields: Vec<(String, String)>,
     /// The version of the data that the preview is based on. See [`version_of_previewed_data`].
     revision: String,

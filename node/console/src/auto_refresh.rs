@@ -14,7 +14,8 @@ use crate::page::{ErrorPage, encode_query};
 pub(super) struct AutoRefreshPart {
     /// The ID of the HTML element.
     id: &'static str,
-    /// The URL to poll. If a request has the parameter `seen`, the response is only this part.
+    /// The URL that the browser polls. If a request has the query parameter `seen`, the server
+    /// returns only this page fragment instead of the whole page.
     url: String,
     text: String,
     content_hash: String,
@@ -23,8 +24,8 @@ pub(super) struct AutoRefreshPart {
 }
 
 impl AutoRefreshPart {
-    /// Renders a page fragment that the browser refreshes from the path `page` with the query
-    /// `fields`.
+    /// Renders a template as an auto-refreshing page fragment. The browser polls the URL path
+    /// `page`, with `fields` as query parameters.
     ///
     /// # Errors
     /// The template cannot be rendered.
@@ -64,8 +65,8 @@ impl AutoRefreshPart {
         AutoRefreshPart { poll_interval_s: seconds, ..self }
     }
 
-    /// Returns the response to a poll: the page fragment, or 204 if the browser already shows it.
-    /// Returns `None` if the request is for the whole page.
+    /// Responds to the browser's auto-refresh request with the page fragment, or with status 204 if
+    /// the fragment has not changed. Returns `None` if the request is for the whole page.
     pub(super) fn poll_response(&self, fields: &FormFields) -> Option<Response> {
         let shown = fields.0.get("seen")?;
         Some(match *shown == self.content_hash {

@@ -30,7 +30,7 @@ struct BackendPage {
     admin_state: &'static str,
     /// The hidden fields that identify the backend in the forms that set its state.
     hidden_fields: [(&'static str, String); 2],
-    /// The backend's address if other backends share it, otherwise empty.
+    /// The backend's IP address if other backends have the same address. Otherwise it is empty.
     machine: String,
     /// The DNS name (`backend_dns`) through which the backend was discovered, if any.
     pool_name: Option<String>,
@@ -52,7 +52,7 @@ struct BackendStatusFragment {
     /// The unit of traffic: "connections" or "requests".
     traffic_unit: &'static str,
     drained: bool,
-    /// The names of the backends that use the same machine and are not drained yet.
+    /// The names of the backends on the same machine that have not been drained yet.
     needed_by: String,
     last_check_result: String,
     /// The health state as a label: "Up" or "Down".

@@ -76,8 +76,8 @@ async fn create_backup(
     let secrets = secrets.ok_or_else(|| Status::internal("failed to decrypt the exported secrets"))?;
     let exported = site.export_config(visitor, None).await?;
     let members = call!(site, visitor, node_list, NodeListRequest {}).await?.members;
-    // Wait for the password hashing permit, because deriving the backup's key needs 64 MiB of
-    // memory.
+    // Deriving the backup's encryption key needs 64 MiB of memory. Take the semaphore that limits
+    // password hashing, so that only one such operation runs at a time.
     let _turn = site.password_hashing_permit.acquire().await;
     let config = site.config.clone();
     let made = tokio::task::spawn_blocking(move || {

@@ -159,9 +159,9 @@ fn check_targets(
     targets
 }
 
-/// Adds the stored password and the backends from DNS to an edited service, because a form contains
-/// neither. New and changed backends come first, so that [`MAX_TESTED_BACKENDS`] does not exclude
-/// them.
+/// Completes an edited service for a health check test. The form contains neither the stored health
+/// check password nor the backends discovered through DNS, so both are copied from `applied`. New
+/// and changed backends are sorted first, because only [`MAX_TESTED_BACKENDS`] backends are tested.
 fn add_password_and_dns_backends(edited: &Service, applied: &ServiceState) -> Service {
     let mut service = edited.clone();
     if service.health.password.as_ref().is_some_and(Password::is_redacted) {

@@ -73,7 +73,7 @@ struct PendingChangeFragment {
     more_services: usize,
     /// The certificates that have the same name as a changed service.
     certificates: Vec<CertificateRow>,
-    /// Always false: the backend tables have no actions here.
+    /// Always false, so that the backend tables on the confirmation page show no action buttons.
     is_operator: bool,
 }
 

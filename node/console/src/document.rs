@@ -28,7 +28,8 @@ use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
 struct EditorPage {
     layout: PageLayout,
     text: String,
-    /// The revision that the text is based on, or that its diff was computed against.
+    /// The configuration revision that the text in the editor is based on, or that the displayed
+    /// diff compares the text with.
     base_revision: u64,
     too_long: bool,
     errors: Vec<String>,
@@ -202,8 +203,8 @@ async fn render_review(
     Ok((status, page::render_html_response(&page)).into_response())
 }
 
-/// Returns whether the user added comments to the TOML text. This is the case if the text has more
-/// `#` characters than its values and the generated comments in `exported` account for.
+/// Returns whether the user added comments to the TOML text. It counts the `#` characters, and
+/// discounts the ones in configuration values and in the generated header of `exported`.
 fn has_new_comments(text: &str, parsed: &ParsedDocument, exported: &str) -> bool {
     let count = |text: &str| text.matches('#').count();
     let generated = exported.lines().take_while(|line| line.starts_with('#')).count();

@@ -231,8 +231,8 @@ impl<'r> FormRequest<'r> {
         if base == self.config_revision {
             return Ok(());
         }
-        // The revision that the form is based on may no longer be stored. The diff then still shows
-        // every change.
+        // The configuration revision from which the form was opened may no longer be in the
+        // history. Concurrent changes then cannot be merged, but the diff still shows every change.
         let base_document = self.console.editable_config(self.user, Some(base)).await.ok();
         let base_table =
             base_document.and_then(|(_, document)| self.edited_item.to_toml_table(&document).ok());
@@ -314,8 +314,9 @@ impl<'r> FormRequest<'r> {
         check_preferred_node(prefer, &members).err().map(|reason| FieldError::new("prefer", reason))
     }
 
-    /// Copies the backends' administrative states into a renamed service. The cluster may treat
-    /// that service as a new one, and would then enable its drained and disabled backends.
+    /// Preserves the administrative states of the backends when a service is renamed. The cluster
+    /// may treat a renamed service as a new one, and would then enable its drained and disabled
+    /// backends.
     fn copy_backend_admin_states(&self, mut draft: ConfigDraft) -> ConfigDraft {
         let (state, name) = (self.console.api.replicated_state(), self.field_values.get("name"));
         if self.edited_item.kind == ConfigItemKind::Service
@@ -331,8 +332,9 @@ impl<'r> FormRequest<'r> {
         draft
     }
 
-    /// Writes the stored passwords and password hashes into a renamed service. The API replaces
-    /// their placeholders only in a service that keeps its name. No page may show the result.
+    /// Replaces the password placeholders of a renamed service with the stored passwords and
+    /// password hashes. The API does this only for services that keep their name. The result
+    /// contains secrets and must not be displayed.
     fn with_stored_passwords(&self, mut draft: ConfigDraft) -> ConfigDraft {
         let name = self.field_values.get("name");
         if self.edited_item.kind == ConfigItemKind::Service

@@ -153,8 +153,8 @@ pub(super) async fn read_form(request: Request, limit: usize) -> Result<(FormFie
 async fn read_body(body: Body, limit: usize) -> Result<Vec<u8>, Response> {
     let (mut bytes, mut length) = (Vec::new(), 0);
     let mut chunks = body.into_data_stream();
-    // The limit for reading and discarding an oversized body is high only on pages that accept
-    // large forms. Those pages require at least the `operator` role.
+    // An oversized body is read and discarded, up to a limit. Only pages that accept large forms
+    // get the high limit, and they require at least the `operator` role.
     let most_read = if limit > MAX_SMALL_FORM_BYTES { MAX_DISCARDED_BODY_BYTES } else { 4 * limit };
     while length <= most_read {
         let Some(chunk) = chunks.next().await else { break };

@@ -55,7 +55,7 @@ struct TimeSeries {
     previous_sample: Option<(Instant, TrafficCounters)>,
     last_hour_points: VecDeque<GraphPoint>,
     last_day_points: VecDeque<GraphPoint>,
-    /// The number of samples since the latest point of the day graph.
+    /// The number of samples that were taken since the last point was added to the 24-hour graph.
     samples_since_day_graph_point: usize,
 }
 

@@ -241,8 +241,9 @@ impl ConsoleState {
         call!(self, visitor, export, ExportRequest { revision }).await
     }
 
-    /// Returns a revision's number and its configuration for editing. Password hashes and
-    /// administrative states are left out, so applying the configuration keeps them.
+    /// Returns the number and the configuration of a revision, for editing. The configuration omits
+    /// password hashes and the backends' administrative states, so applying it does not change
+    /// their stored values.
     pub(super) async fn editable_config(
         &self,
         visitor: &LoggedInUser,

@@ -164,8 +164,8 @@ fn routes(site: Arc<ConsoleState>) -> Router {
         .route("/service", get(service::show_page))
         .route("/graphs", get(graphs::show_graphs))
         .route("/server", get(backend::show_page))
-        // Browser tabs that were opened before an upgrade poll these paths, and must be redirected
-        // to the login page.
+        // Earlier releases used the `/live` paths for auto-refresh. A browser tab that stays open
+        // across an upgrade still polls them, and must be redirected to the login page.
         .route("/live", get(overview::show_page))
         .route("/service/live", get(service::show_page))
         .route("/server/live", get(backend::show_page))

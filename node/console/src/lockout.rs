@@ -18,7 +18,8 @@ const LOCKOUT_TIME: Duration = Duration::from_secs(300);
 /// are removed.
 const MAX_FAILED_LOGIN_ENTRIES: usize = 10_000;
 
-/// A user name and a client address. `None` stands for all names from that address.
+/// The key under which failed logins are counted: a user name and a client address. A name of
+/// `None` counts the failures of all user names from that address.
 type LockoutKey = (Option<String>, IpAddr);
 
 /// The recent failed logins.

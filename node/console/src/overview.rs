@@ -59,7 +59,7 @@ struct OverviewFragment {
     is_operator: bool,
     groups: Vec<GroupRow>,
     nodes: Vec<NodeRow>,
-    /// The search text if it is the address of a backend machine.
+    /// The text that the user searched for, if it is the IP address of a backend.
     machine: Option<String>,
     services: Vec<ServiceView>,
     certificates: Vec<CertificateRow>,

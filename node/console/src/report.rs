@@ -77,7 +77,8 @@ struct OutageRow {
     outage_count: String,
     downtime: String,
     reason: String,
-    /// For each outage, the URL query of the report for the surrounding hour, and a description.
+    /// One link for each outage, as a URL query and a description. The link opens the report for
+    /// the hour around the outage.
     period_links: Vec<(String, String)>,
 }
 

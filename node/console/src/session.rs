@@ -17,8 +17,9 @@ const MAX_SESSION_AGE: Duration = Duration::from_secs(12 * 3600);
 pub(super) struct Session {
     /// The user's name.
     pub(super) user: String,
-    /// The user's [`komainu_cluster::state::User::password_index`] at login. The session ends when
-    /// the password changes.
+    /// Identifies the password that the user logged in with
+    /// ([`komainu_cluster::state::User::password_index`]). The session ends when the password
+    /// changes.
     pub(super) password_version_at_login: u64,
     /// The CSRF token, which every form that changes something must include.
     pub(super) csrf: String,

@@ -34,8 +34,8 @@ pub struct CheckStatus {
     pub total_check_duration: Duration,
 }
 
-/// The latest consecutive results of a backend's check on this node. Unlike the health state, it
-/// includes failures that do not count towards `fall`.
+/// Counts the consecutive passes or failures of a backend's health check on this node. It includes
+/// failures that do not count towards the `fall` threshold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckResultStreak {
     /// The number of checks that have passed since the last failure.
@@ -49,7 +49,8 @@ pub struct CheckResultStreak {
 /// The check state of one backend. It is kept when the check settings change.
 pub(super) struct CheckedBackend {
     rise_fall_counter: RiseFallCounter,
-    /// Whether this node has reported a health state based on its own results.
+    /// Whether this node has reported the backend's health to the cluster, based on its own health
+    /// checks.
     has_reported_health: bool,
     status: CheckStatus,
     pub(super) result_streak: CheckResultStreak,
@@ -102,10 +103,9 @@ impl CheckedBackend {
         }
     }
 
-    /// Handles a report that the VIP group's owner has seen the backend recover. If this node has
-    /// not yet counted `rise` passes, it withdraws its own "down" result until a check fails again.
-    /// Otherwise that outdated result would mark the backend down as soon as this node became the
-    /// owner.
+    /// Called when the VIP group's owner reports that the backend has recovered. If this node still
+    /// considers the backend down, it reports the health as unknown until a check fails again.
+    /// Otherwise this node's outdated result would mark the backend down after a failover.
     pub(super) fn handle_recovery_seen_by_owner(&mut self, report: &HealthCallback) {
         if self.status.health == Health::Down {
             self.has_reported_health = false;
@@ -123,8 +123,9 @@ impl CheckedBackend {
         self.report_health(report);
     }
 
-    /// Records a health check result. If `counts` is false, the result is shown but does not affect
-    /// the health state. Returns whether a counted result contradicts the health state.
+    /// Records a health check result. If `counts` is false, the result is displayed but does not
+    /// count towards `rise` or `fall`. Returns true if the result counts and contradicts the health
+    /// state, such as a failure while the backend is up.
     pub(super) fn record_result(
         &mut self,
         result: &CheckResult,
@@ -157,8 +158,8 @@ impl CheckedBackend {
             }
             Outcome::Inconclusive => {}
         }
-        // Report the first check result that agrees with the cluster's health state, so that this
-        // node confirms that state.
+        // Report every change of the health state. Also report the first result that confirms the
+        // initial state, which this node took over from the cluster.
         let agrees = self.status.health == if passed { Health::Up } else { Health::Down };
         if changed.is_some() || (counts && !self.has_reported_health && agrees) {
             self.has_reported_health = true;

@@ -23,8 +23,8 @@ pub struct RiseFallCounter {
     rise: u32,
     fall: u32,
     health: Health,
-    /// The number of consecutive results that contradict `health`. In state `unknown`, it counts
-    /// failures.
+    /// The number of consecutive check results that contradict the health state: failures while up,
+    /// or passes while down. While the state is `unknown`, failures are counted.
     results_toward_state_change: u32,
 }
 

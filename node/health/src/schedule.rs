@@ -47,15 +47,16 @@ use crate::probe::{CheckResult, NetworkProber, Outcome};
 /// The maximum number of checks that start per second and CPU. A check takes 50 to 100 µs of CPU
 /// time, so most of each CPU stays free.
 pub const MAX_CHECK_RATE_PER_CPU: u32 = 2500;
-/// The maximum number of active checks. With more, the results would reflect this machine's load
-/// instead of the backends' health.
+/// The maximum number of concurrent health checks, excluding checks that are idle while they wait
+/// for a response. With more, the results would reflect this machine's load instead of the
+/// backends' health.
 pub const MAX_ACTIVE_CHECKS: usize = 256;
-/// The number of extra health checks that may run beyond [`MAX_ACTIVE_CHECKS`]. They are reserved
-/// for backends that may be changing state, because their latest result contradicts their health
-/// state.
+/// The number of health checks that may run in addition to [`MAX_ACTIVE_CHECKS`]. This capacity is
+/// reserved for backends that may be changing state, such as a backend that is up but failed its
+/// latest check.
 const EXTRA_CHECKS_FOR_STATE_CHANGES: usize = 64;
-/// The time after which a check without a response stops counting as active. It then uses only one
-/// or two file descriptors.
+/// A health check that has waited this long for a response no longer counts towards
+/// [`MAX_ACTIVE_CHECKS`]. A waiting check uses only one or two file descriptors.
 const CHECK_COUNTS_AS_IDLE_AFTER: Duration = Duration::from_millis(20);
 /// The maximum number of checks in flight, including idle ones. It is high so that a rack of dead
 /// backends does not delay other checks. Checks never use more than a quarter of the file
@@ -63,15 +64,16 @@ const CHECK_COUNTS_AS_IDLE_AFTER: Duration = Duration::from_millis(20);
 pub const MAX_CHECKS_IN_FLIGHT: usize = 8192;
 /// The delay between the first checks of backends that are added together.
 pub const DELAY_BETWEEN_INITIAL_CHECKS: Duration = Duration::from_millis(2);
-/// The time within which the first health checks of all new backends start, if the machine is fast
-/// enough. With more than 1500 backends, the delay between these checks shrinks to fit.
+/// The first health checks of newly added backends are staggered over at most this time, if the
+/// machine is fast enough. With more than 1500 backends, the delay between the checks is shortened
+/// to fit.
 pub const INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(3);
-/// The time over which this node spreads the first health checks of backends whose health state
-/// another node decides. It is longer than [`INITIAL_CHECK_SPREAD`], so that the backends respond
-/// to that node's checks first.
+/// A node staggers its first health checks over this time if another node owns the backends' VIP
+/// group. The time is longer than [`INITIAL_CHECK_SPREAD`], so that the owner's checks, which
+/// decide the health state, are answered first.
 const NON_OWNER_INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(10);
-/// The second health check of a new backend waits until the first checks of all other new backends
-/// have started, but no longer than this.
+/// The longest time that a new backend's second health check is postponed. It is postponed until
+/// the first checks of all other new backends have started.
 const MAX_WAIT_FOR_INITIAL_CHECKS: Duration = Duration::from_secs(10);
 /// Failed health checks are not counted for this long after a network link comes back. A Linux
 /// neighbour may keep this node's old MAC address for a second (`net.ipv4.neigh.*.locktime`), and
@@ -117,8 +119,9 @@ impl CheckTarget {
         (self.address, self.tunnel) == (other.address, other.tunnel)
     }
 
-    /// Returns the health check of this backend in a form that several backends can share, or
-    /// `None` if it has no health check.
+    /// Returns this backend's health check without its `rise` and `fall` thresholds, so that
+    /// identical checks of several backends run only once. Returns `None` if the backend has no
+    /// health check.
     fn deduplicated_check(&self) -> Option<DeduplicatedCheck> {
         // Reset `rise` and `fall`, so that backends with different thresholds can share one check.
         // Each backend applies its own thresholds to the results.
@@ -132,8 +135,8 @@ impl CheckTarget {
     }
 }
 
-/// A health check that several backends can share, and that one task runs: an address and a
-/// [`HealthCheck`] without `rise` and `fall`.
+/// An address and a [`HealthCheck`] without `rise` and `fall`. Backends with equal values share one
+/// task, which runs the check for all of them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct DeduplicatedCheck {
     /// The address and port to check.
@@ -189,8 +192,9 @@ struct CheckRegistry {
 /// A running check with the backends that use it.
 struct CheckTask {
     subscribers: Arc<CheckSubscribers>,
-    /// The task that runs the check. It is `None` until [`HealthChecker::apply_target_changes`] has
-    /// registered all new backends.
+    /// The task that runs the health check. It is `None` until
+    /// [`HealthChecker::apply_target_changes`] has registered all new backends and starts their
+    /// tasks.
     task: Option<AbortHandle>,
 }
 
@@ -222,8 +226,8 @@ struct CheckRateLimiter {
 }
 
 impl CheckRateLimiter {
-    /// How far the rate limiter may lag behind the clock. Checks may start in a short burst to use
-    /// up that time.
+    /// The burst allowance of the rate limiter, as a duration. After an idle period, the health
+    /// checks that would fit into this time may start at once.
     const MAX_BURST: Duration = Duration::from_millis(50);
 
     fn new() -> CheckRateLimiter {
@@ -354,7 +358,8 @@ impl HealthChecker {
         self.start_check_tasks(&mut running, elsewhere, NON_OWNER_INITIAL_CHECK_SPREAD);
     }
 
-    /// Starts the tasks of checks that were added together, spread over `within`.
+    /// Starts a task for each new health check. The first runs of the checks are staggered over the
+    /// duration `within`.
     fn start_check_tasks(
         &self,
         running: &mut CheckRegistry,
@@ -465,13 +470,14 @@ async fn run_check_task(
     let second = random_start_delay(interval, &mut rng);
     let (mut begins, mut first_round) = (Some(begins), None::<watch::Receiver<()>>);
     let mut is_suspect = false;
-    // The total time by which check results arrived late while they contradicted the backend's
-    // health state. Later checks run early to make up for this delay.
+    // The accumulated delay of the check results while the backend appears to be changing between
+    // up and down. Later checks run early to make up for this delay.
     let mut late = Duration::ZERO;
     loop {
         let due = async {
             if let Some(mut round) = first_round.take() {
-                // No value is ever sent. The channel closes when all first checks have started.
+                // Wait until the first health checks of all new backends have started. The channel
+                // signals this by closing, and never carries a value.
                 let _ = tokio::time::timeout(MAX_WAIT_FOR_INITIAL_CHECKS, round.changed()).await;
                 next = Instant::now() + second;
             }
@@ -519,8 +525,8 @@ async fn run_check_task(
             (false, false) => add_jitter(interval, &mut rng),
         };
         if is_suspect {
-            // If the result contradicts the backend's health state, run the next check without
-            // waiting for the first checks of the other backends.
+            // The result contradicts the backend's health state, so the next check is urgent. Do
+            // not postpone it until the other new backends have had their first checks.
             first_round = None;
         }
         // Measure the interval from the start of the check, so that slow responses do not reduce
@@ -529,7 +535,7 @@ async fn run_check_task(
     }
 }
 
-/// Returns a random part of the interval, but at least a fifth of it.
+/// Returns a random delay between 20% and 100% of `interval`.
 fn random_start_delay(interval: Duration, rng: &mut StdRng) -> Duration {
     interval.mul_f64(rng.random_range(0.2..1.0))
 }

@@ -11,8 +11,8 @@ use std::net::SocketAddr;
 use komainu_cluster::state::State;
 use komainu_proto::domain::{Document, Http, Mode, Service, TlsProfile};
 
-/// Sets `tls_profile` in each service whose `client_ca` differs from that of another service on its
-/// VIP and port. The `client_ca` then applies only to the service's own hosts.
+/// Finds services that share a VIP and port but have different `client_ca` settings, and sets their
+/// `tls_profile`. Each `client_ca` then applies only to the host names of its own service.
 pub fn enable_per_host_ca(document: &mut Document) {
     let mut all: BTreeMap<SocketAddr, BTreeSet<Option<&str>>> = BTreeMap::new();
     for (service, http) in document.services.iter().filter_map(tls_terminating_service) {
@@ -34,7 +34,8 @@ pub fn enable_per_host_ca(document: &mut Document) {
     }
 }
 
-/// Returns the addresses at which the service accepts TLS, which excludes `redirect_from`.
+/// Returns the socket addresses on which the service accepts TLS. The plain HTTP port
+/// `redirect_from` is not included.
 fn tls_addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     State::listen_addresses(service).filter(|at| at.port() == service.port)
 }
@@ -82,8 +83,8 @@ mod tests {
                 .services
                 .iter()
                 .map(|s| s.http.as_ref().is_some_and(|http| http.tls_profile.is_some()));
-            // The test's CA certificates are not valid PEM, so look only for the error about a
-            // shared listener.
+            // Validation also rejects this test's CA certificates, which are not valid PEM. Look
+            // only for the error about services that listen on the same address and port.
             let problems = validate(&document, &ValidationContext::default()).err().unwrap_or_default();
             let is_shared = problems.iter().any(|problem| problem.reason.contains("where both listen"));
             (own.collect::<Vec<_>>(), !is_shared)

@@ -68,7 +68,8 @@ pub(super) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
     let query = FlowsQuery {
         service: service.as_ref().filter(|_| !at_vips).map(|_| services[0].id.0),
         backend: one(backends.as_deref()),
-        // If this node filters the flows, it needs all of them and applies the limit afterwards.
+        // If this node has to filter the flows itself, request as many flows as possible from the
+        // owner. The client's limit is applied after filtering.
         limit: if is_filtered { MAX_FLOWS } else { limit },
     };
     let is_requested = |f: &FlowEntry| !at_vips || services.iter().any(|s| s.id.0 == f.service);
@@ -167,8 +168,8 @@ fn describe_stateful_scheduler(service: &domain::Service) -> Option<&'static str
     }
 }
 
-/// Describes how the proxy handles a client of a proxied service. The data path knows only
-/// which proxy gets the connection.
+/// Describes whether the proxy would accept a request or connection from `client`. The text names
+/// no backend, because the data path knows only which proxy gets the connection.
 fn describe_proxy_decision(service: &ServiceState, client: IpAddr) -> String {
     let config = &service.config;
     let unit = if config.mode == domain::Mode::Http { "request" } else { "connection" };
@@ -212,8 +213,8 @@ fn service_named<'a>(state: &'a State, name: &str) -> Result<&'a ServiceState, S
     state.service_named(name).map(AsRef::as_ref).ok_or_else(|| errors::not_found("service", name, known))
 }
 
-/// Returns the data path's service for each VIP of the named service. In a proxied mode these are the
-/// listeners, whose backends are the proxies.
+/// Returns the data path's entries for the named service, one for each VIP. For a proxied service,
+/// these entries are the listeners that forward connections to the proxies.
 fn data_path_services<'a>(state: &'a State, name: &str) -> Result<Vec<&'a ServiceState>, Status> {
     let found = service_named(state, name)?;
     let config = &found.config;

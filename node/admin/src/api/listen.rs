@@ -93,8 +93,8 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Opens the Unix socket and, if configured, the TLS listener. `missing` decides whether a TLS
-    /// listener that fails to open is retried later.
+    /// Opens the Unix socket and, if configured, the TLS listener. If the TLS listener fails to
+    /// open, `missing` decides whether to retry it later.
     ///
     /// # Errors
     /// Fails if another process uses the socket, its directory cannot be created, the address is in

@@ -5,7 +5,7 @@ use komainu_proto::admin::Warning;
 use komainu_proto::diagnostics::Severity;
 use komainu_proto::domain::Role;
 
-/// The codes of the warnings that a balancer raises when no other balancer is available.
+/// The codes of the warnings that a balancer reports when it has no standby.
 const NO_STANDBY_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
 /// The codes of warnings that keep their severity while a node is drained. A drain triggers the
 /// hook that runs when a node loses a VIP group, so a failure of that hook still matters.

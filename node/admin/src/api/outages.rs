@@ -29,8 +29,9 @@ const SAVE_INTERVAL_MS: u64 = 300_000;
 /// The maximum time between the return of the quorum and the ownership event that confirms that a
 /// VIP group had no owner.
 const OUTAGE_CONFIRMATION_WINDOW_MS: u64 = 10_000;
-/// How far the Raft leader's wall clock may be behind this node's. If a VIP group changed owner
-/// more than this long before an outage ended, the other nodes must have had a quorum.
+/// The maximum time by which the Raft leader's clock may lag behind this node's clock. If a VIP
+/// group changed owner earlier than this margin before the end of an outage, the other nodes must
+/// have had a quorum.
 const MAX_CLOCK_SKEW_MS: u64 = 2_000;
 /// How long to wait for the outages of another node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,9 +43,9 @@ enum OutageEvidence {
     ClusterStateOrProbe,
     /// This node knows no Raft leader, and its own lease on the VIP group has expired.
     OwnLeaseExpired,
-    /// This node reaches neither a Raft leader nor the VIP group's owner. It may be the only node
-    /// that is cut off, so the outage counts only if the cluster replaces the owner when the quorum
-    /// returns.
+    /// This node reaches neither a Raft leader nor the VIP group's owner. The rest of the cluster
+    /// may still be working. The outage is therefore recorded only if the cluster replaces the
+    /// owner when the quorum returns.
     OwnerUnreachable,
 }
 
@@ -53,7 +54,8 @@ enum OutageEvidence {
 struct OutageTracker {
     /// Each ongoing outage with the time at which it was last saved.
     ongoing_outages: BTreeMap<(OutageEvidence, &'static str, String), (Outage, u64)>,
-    /// Outages that have ended, but count only if a change of owner confirms them.
+    /// Suspected outages that have ended. Each one is recorded only if its VIP group then changes
+    /// owner, which confirms that the owner had failed.
     unconfirmed_outages: Vec<Outage>,
     /// The Raft term in which this node last knew a leader.
     last_leader_term: u64,
@@ -62,10 +64,10 @@ struct OutageTracker {
 }
 
 impl OutageTracker {
-    /// Records the term of the Raft leader, if this node knows one. If the leader reappears in the
-    /// same term and all balancers are alive, only this node was cut off. Its unconfirmed outages
-    /// are then discarded, so that a later change of owner, such as a failback, cannot confirm
-    /// them.
+    /// Records the current Raft term, if this node knows a leader. If a lost leader reappears in
+    /// the same term and all balancers are alive, only this node was partitioned. The suspected
+    /// outages are then discarded, so that a later failback or other change of owner is not
+    /// mistaken for proof of an outage.
     fn observe_leader(&mut self, term: Option<u64>, are_balancers_alive: bool) {
         let had_lost_leader = std::mem::replace(&mut self.has_lost_leader, term.is_none());
         let Some(term) = term else { return };
@@ -136,7 +138,8 @@ impl OutageTracker {
     }
 }
 
-/// Returns the first event that released or assigned a VIP group after the group's outage began.
+/// Returns the first event since the start of `outage` in which the affected VIP group lost or
+/// gained an owner.
 fn owner_change_after_outage<'s>(state: &'s State, outage: &Outage) -> Option<&'s Event> {
     let later = state.events.iter().filter(|event| Some(event.index) > outage.leader_lost_at);
     let mut of_group = later.filter(|event| event.subject == outage.subject).map(|event| &**event);
@@ -233,8 +236,9 @@ mod isolation_tests {
 
     use super::*;
 
-    /// Simulates a node that reaches neither the leader of term 1 nor the owner from 10 s to 30 s.
-    /// The group is assigned at `assigned_ms`. Returns the number of recorded outages.
+    /// Simulates a network partition from 10 s to 30 s, in which this node reaches neither the Raft
+    /// leader nor the VIP group's owner. The partition starts in Raft term 1, and the group gets an
+    /// owner at `assigned_ms`. Returns the number of recorded outages.
     fn count_outages(term_afterwards: u64, assigned_ms: u64) -> usize {
         let address = ([198, 51, 100, 1], 7800).into();
         let node = NodeIdentity { id: NodeId(1), name: "lb1".to_owned(), role: Role::Balancer, address };

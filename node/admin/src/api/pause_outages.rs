@@ -12,7 +12,7 @@ use komainu_proto::diagnostics::Warning;
 use super::outages::POLL_INTERVAL;
 use crate::record::outages::{MIN_OUTAGE_MS, Outage};
 
-/// The part of this node's state that one poll for outages saw.
+/// A snapshot of this node's state, taken at each periodic check for outages.
 #[derive(Clone, Debug)]
 pub(super) struct Poll {
     unix_ms: u64,
@@ -42,8 +42,8 @@ pub(super) struct PauseDetector {
 }
 
 impl PauseDetector {
-    /// Records a poll. Returns an outage for each owned group if the node was paused between the
-    /// two previous polls.
+    /// Records the latest periodic snapshot of this node's state. If the node was paused between
+    /// the two previous snapshots, returns an outage for each VIP group that it owned.
     ///
     /// A gap counts only if the heartbeat thread stalled for as long, because an overloaded runtime
     /// or a step of the wall clock also causes gaps. The check is one poll late, because the first
@@ -82,7 +82,8 @@ impl PauseDetector {
 mod tests {
     use super::*;
 
-    /// Polls at 1 s and 2 s, and after a gap at 13 s and 14 s. Only the last poll sees the stall.
+    /// Returns the outages that are detected when the node's state is polled at 1 s, 2 s, 13 s and
+    /// 14 s. Only the last poll reports the stall of `stall_s` seconds.
     fn outages_after_gap(owned_groups: &[&str], stall_s: u64) -> Vec<(u64, u64)> {
         let mut detector = PauseDetector::default();
         let polls = [(1, 0), (2, 0), (13, 0), (14, stall_s)].map(|(second, stall_s)| Poll {

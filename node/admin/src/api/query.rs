@@ -242,8 +242,9 @@ fn handle_data_path_query(
     };
     match query {
         Query::Counters(CountersQuery {}) => {
-            // Read the proxy's applied Raft log index before its counters, so that the counters
-            // include every request that the proxy sent before it reached that index.
+            // The order of the reads matters: first the Raft log index that the proxy has applied,
+            // then the proxy's counters. The counters then include every request that the proxy
+            // sent before it applied that index.
             let proxy_applied_index = Some(counted.applied_raft_index());
             let counted_by_lane = lane.counters();
             let mut backends: Vec<_> =

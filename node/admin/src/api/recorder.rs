@@ -77,8 +77,8 @@ pub async fn sample_counters(context: &Context) {
 fn new_events(events: &VecDeque<Arc<Event>>, last: Option<(u64, u64)>) -> impl Iterator<Item = &Arc<Event>> {
     let known = last.map_or(0, |last| {
         let found = events.iter().rposition(|event| (event.index, event.wall_ms) == last);
-        // If the last recorded event is not in the list, compare by time instead. That event is
-        // then too old, or the cluster has discarded its Raft log entry.
+        // The last recorded event may be missing from the list, because it is too old or the
+        // cluster has discarded its Raft log entry. In that case, find the new events by timestamp.
         found.map_or_else(|| events.partition_point(|event| event.wall_ms <= last.1), |at| at + 1)
     });
     events.iter().skip(known)

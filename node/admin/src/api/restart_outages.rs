@@ -25,16 +25,20 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The name and epoch of each group that a node owns.
 type OwnedGroups = Vec<(String, u64)>;
 
-/// Maintains the file, and evaluates the file that the previous daemon process left.
+/// Detects outages caused by a restart of the daemon. It saves this node's VIP groups in a file,
+/// and reads the file that the previous daemon process left.
 #[derive(Debug)]
 pub(super) struct RestartDetector {
     path: PathBuf,
-    /// The groups that the previous process owned and that have not been assigned again.
+    /// The VIP groups that this node owned before the daemon restarted, and that have not been
+    /// assigned an owner since.
     orphaned_groups: OwnedGroups,
-    /// The latest time at which the previous process can have stopped, in Unix milliseconds.
+    /// An upper bound on the time at which the previous daemon process stopped, in Unix
+    /// milliseconds.
     stopped_by_ms: u64,
     saved_groups: OwnedGroups,
-    /// The start and the task of the latest write.
+    /// The most recent write of the file that lists this node's VIP groups: its start time and its
+    /// background task.
     last_write: Option<(Instant, JoinHandle<()>)>,
 }
 
@@ -54,7 +58,8 @@ impl RestartDetector {
         }
     }
 
-    /// Updates the file, and returns the outages that have become certain. Never waits for the disk.
+    /// Saves the list of this node's VIP groups without waiting for the disk. Returns the outages
+    /// of the groups that were owned before the restart and have now been assigned an owner again.
     pub(super) fn record_poll(&mut self, view: &ClusterView) -> Vec<Outage> {
         // Without a leader no lease is renewed, so this node serves no group.
         if view.leader.is_none() {
@@ -112,7 +117,8 @@ fn write_file(path: &Path, groups: &[(String, u64)], has_changed: bool) -> io::R
     }
 }
 
-/// Returns the outage from `at_ms` until the group was assigned under the epoch after `epoch`.
+/// Returns the outage of a VIP group that lost its owner at `at_ms`. The outage ends with the
+/// group's next assignment, which has the epoch `epoch + 1`.
 fn outage_until_next_assignment<'e>(
     mut events: impl Iterator<Item = &'e Event>,
     group: String,

@@ -109,8 +109,8 @@ fn subnets_contain<'a>(subnets: impl IntoIterator<Item = &'a Subnet>, address: I
     of_family.map(|(own, len)| same_prefix(*own, address, *len)).max()
 }
 
-/// Returns the names of the balancers for which `has_address` is true, and of those for which it is
-/// false.
+/// Splits the balancers' names into two lists: `has_address` returns true for the first list and
+/// false for the second. A balancer is omitted if the result is `None`.
 fn partition_balancer_names(
     balancers: &[Balancer],
     has_address: impl Fn(&Balancer) -> Option<bool>,

@@ -93,8 +93,8 @@ impl AdminService {
         Ok(Response::new(changes::to_change_response(changes::propose(&self.context, change, who).await?)))
     }
 
-    /// Returns the configuration revision that a request names. The default is the revision that
-    /// awaits confirmation.
+    /// Returns the `requested` configuration revision. If no revision is requested, returns the
+    /// revision that awaits confirmation.
     async fn pending_revision(&self, requested: Option<u64>) -> Result<u64, Status> {
         if let Some(revision) = requested {
             // The revision may have been applied through another node a moment ago.
@@ -703,8 +703,9 @@ pub async fn wait_for_shutdown(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|&stop| stop).await;
 }
 
-/// Sends the `past` events, and then the replicated events after log index `after`. If `past` is
-/// given, the replicated events are only sent when `follow` is set.
+/// Streams cluster events to a client. The `past` events come first, followed by the replicated
+/// events after the Raft log index `after`. If `past` is given and `follow` is not set, only the
+/// `past` events are sent.
 async fn send_events(
     context: &Context,
     to: &mpsc::Sender<Result<Event, Status>>,
@@ -725,8 +726,8 @@ async fn send_events(
     let mut after = after;
     loop {
         let state = view.borrow_and_update().state.clone();
-        // All events of one Raft log entry are added to the replicated state together, so the
-        // client always receives all of them.
+        // One Raft log entry can produce several events. They appear in the replicated state at the
+        // same time, so the client cannot miss some of them.
         for event in state.events.iter().filter(|event| event.index > after) {
             if to.send(Ok(line::event_to_wire(event))).await.is_err() {
                 return;
@@ -751,8 +752,8 @@ fn switchover_target(
     group: &GroupState,
     to: Option<&str>,
 ) -> Result<Option<NodeId>, Status> {
-    // A fault that all balancers share, such as an unreachable backend network or gateway, does not
-    // make any of them ineligible.
+    // If all balancers have the same fault, such as an unreachable backend network or gateway, that
+    // fault does not prevent a switchover.
     let alive = view.members.iter().filter(|m| m.alive && m.node.role == domain::Role::Balancer);
     let healths: Vec<&SelfHealth> = alive.filter_map(|m| m.health.as_ref()).collect();
     let whole = healths.iter().any(|h| h.can_serve());

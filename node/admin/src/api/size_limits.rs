@@ -38,8 +38,8 @@ pub fn check_address_counts(document: &Document) -> Result<(), Vec<ConfigProblem
     Ok(())
 }
 
-/// Returns the limits that `document` exceeds. A configuration that is no larger than the applied
-/// one is always accepted.
+/// Returns an error for each size limit that `document` exceeds. Exceeding a limit is allowed if
+/// `document` is no larger than the active configuration.
 pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProblem> {
     let has: usize = state.services.iter().map(|s| s.configured_backends().count()).sum();
     // A service counts once for each of its VIPs, as it does in the data path.
@@ -67,9 +67,9 @@ pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProb
         .collect()
 }
 
-/// Rejects a configuration whose service settings exceed the size limit of one request. Oversized
-/// settings are accepted if the applied configuration or a stored revision is at least as large, so
-/// that every revision can be restored.
+/// Returns an error if the service settings together exceed the size limit of an API request. There
+/// is no error if the active configuration or a stored revision is at least as large, because every
+/// revision must remain restorable.
 fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProblem> {
     let len = service_and_check_bytes(document);
     let is_allowed = len <= MAX_EXPANDED_CONFIG_BYTES

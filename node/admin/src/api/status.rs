@@ -35,8 +35,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The counters and leases that each queried node reported.
 type CountersByNode = HashMap<NodeId, NodeCounters>;
-/// The latest result of each of this node's health checks. The replicated state has only the reason
-/// for the last state change.
+/// The latest health check result of each backend on this node. The replicated state does not have
+/// these results. It stores only the reason for a backend's last change of health.
 type LatestCheckResults = HashMap<BackendId, String>;
 
 /// The recent outages, traffic and administrative changes that the `Status` response includes.
@@ -303,8 +303,8 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &CountersByNode)
     let counters =
         group.owner.and_then(|owner| owners.get(&owner)).map(|counters| &counters.counters_response);
     let theirs = counters.and_then(|c| c.leases.iter().find(|l| l.group == group.id.0)).map(|l| l.left_ms);
-    // Prefer the remaining lease time that the owner reports. Otherwise use the time that this node
-    // knows as the Raft leader.
+    // Use the remaining lease time that the group's owner reports. If there is no report, use this
+    // node's own record of the lease, which it has if it is the Raft leader.
     let lease_left_ms = theirs.or_else(|| lease_remaining_ms_if_known(group, view)).unwrap_or(0);
     let owner = effective_owner(group, view, counters.map(|_| lease_left_ms));
     GroupStatus {
@@ -489,8 +489,8 @@ fn probe_result(vips: &[Arc<ServiceState>], owners: &CountersByNode) -> (Option<
     (worst, reasons.join("; "))
 }
 
-/// Adds the counters that two active/active balancers have for one backend. Both track the same
-/// flows, so those are counted once. Untracked flows are added up.
+/// Combines the counters of one backend from two active/active balancers. Tracked connections are
+/// counted once, because both balancers know them. Untracked connections are added up.
 fn sum_active_active_counters(a: BackendCounters, b: BackendCounters) -> BackendCounters {
     let remembered = |c: &BackendCounters| c.flows.min(c.active);
     let of_both = remembered(&a).min(remembered(&b));
@@ -588,8 +588,9 @@ fn http_counters(counters: &BackendCounters) -> HttpCounters {
     }
 }
 
-/// Returns the remaining time of a period that began at `started_ms`, by the wall clock. The result
-/// is for display only, because the leader uses the cluster clock.
+/// Returns how many milliseconds remain of a period that began at `started_ms`, according to this
+/// node's wall clock. The result is for display only, because the Raft leader measures the period
+/// with the cluster clock.
 fn period_remaining_ms(started_ms: u64, length_ms: u64) -> u64 {
     (started_ms.saturating_add(length_ms)).saturating_sub(unix_time_ms()).min(length_ms)
 }

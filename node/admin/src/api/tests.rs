@@ -368,8 +368,8 @@ async fn api_changes_the_configuration_and_rejected_requests_have_no_effect() {
         node.wait_for_status("waits", |s| s.cluster.as_ref().unwrap().pending_confirm.is_some()).await;
     let pending = status.cluster.unwrap().pending_confirm.unwrap();
     assert_eq!((pending.revision, pending.rollback_to), (4, 3));
-    // Use other addresses, because on a busy machine the data path may still hold the addresses of
-    // the removed group.
+    // Use different VIPs, because on a busy machine the data path may not have released the VIPs of
+    // the removed group yet.
     let other = TEST_CONFIG_TOML.replace("192.0.2.10", "192.0.2.20");
     assert_rejected(client.apply(apply_request(&other)).await, Code::FailedPrecondition, &["confirm"]);
     assert!(client.rollback(RollbackRequest::default()).await.unwrap().into_inner().applied);
@@ -744,8 +744,9 @@ async fn remote_administration_requires_a_trusted_certificate_and_enforces_its_r
         Code::PermissionDenied,
         &["site", "haproxy", "admin"],
     );
-    // A change must be rejected if the configuration changed after the role check, because an admin
-    // may have edited the custom rules meanwhile. Race two changes until one of them is rejected.
+    // The role check compares a change with the current configuration. If that configuration
+    // changes after the check, the request must be rejected, because an admin may have edited the
+    // custom HAProxy rules. Send two changes concurrently until one is rejected.
     let mut other = operator.clone();
     let mut both = Vec::new();
     for n in 0..100 {

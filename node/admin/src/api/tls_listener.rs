@@ -47,7 +47,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_REJECTIONS_LOGGED: u32 = 20;
 /// The period to which [`MAX_REJECTIONS_LOGGED`] applies.
 const REJECTION_LOG_WINDOW: Duration = Duration::from_secs(10);
-/// The capacity of the set that keeps each client certificate from being logged more than once.
+/// The maximum number of client certificates that are remembered as already logged. Remembering
+/// them prevents repeated log lines.
 const MAX_LOGGED_CERTIFICATES: usize = 1024;
 
 /// The connections of authenticated clients.

@@ -19,7 +19,8 @@ struct SensitiveKey {
     /// The key's path within a service.
     path: &'static str,
     values_in_service: fn(&mut Service) -> &mut [String],
-    /// Returns how many leading bytes of a value are shown to users with the `viewer` role.
+    /// Returns the length in bytes of the value's prefix that stays unmasked for users with the
+    /// `viewer` role.
     unmasked_prefix_len: fn(&str) -> usize,
 }
 
@@ -82,8 +83,8 @@ fn header_name_len(line: &str) -> usize {
     line.split_once(':').map_or(0, |(_, value)| line.len() - value.trim_start().len())
 }
 
-/// Returns how many bytes of a health check step a viewer may see: only the keyword of a `send`
-/// step, and all of any other step.
+/// Returns the length of the unmasked prefix of a send/expect health check step. A `send` step
+/// shows only its keyword, and any other step is shown in full.
 fn unmasked_check_step_len(step: &str) -> usize {
     match step.trim_start().starts_with("send") {
         true => step.find(' ').map_or(0, |at| at + 1),
@@ -92,8 +93,9 @@ fn unmasked_check_step_len(step: &str) -> usize {
 }
 
 impl SensitiveKey {
-    /// Returns the values as viewers see them. Values with the same visible prefix are numbered, so
-    /// that each placeholder still identifies its value after the list is edited.
+    /// Replaces the secret part of each value with a placeholder. If several masked values would
+    /// look the same, their placeholders are numbered, as in `(hidden 2)`. Each value can then be
+    /// restored even after the user has edited the list.
     fn mask_values(&self, values: &[String]) -> Vec<String> {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         let mut masked = Vec::new();
@@ -135,7 +137,8 @@ fn hide_service_secrets(service: &mut Service) {
     }
 }
 
-/// Wraps a tracked check in a service, so that the `health` entries of [`SENSITIVE_KEYS`] apply.
+/// Wraps a VIP group's health check in a dummy service, so that [`SENSITIVE_KEYS`] masks it like
+/// the health check of a service.
 fn wrap_health_check_in_service(health: HealthCheck) -> Service {
     Service { health, ..Service::default() }
 }
@@ -187,8 +190,8 @@ pub fn restore_tracked_check_secrets(groups: &mut [Group], state: &State) -> Res
     Ok(())
 }
 
-/// Replaces the placeholders in `service` with the values of `active`. The error is the path of a
-/// key whose placeholder matches no value.
+/// Replaces each `(hidden)` placeholder in `service` with the real value from the `active` service.
+/// If a placeholder matches no value, returns the path of its configuration key as the error.
 fn restore_service_secrets(service: &mut Service, mut active: Service) -> Result<(), &'static str> {
     for key in &SENSITIVE_KEYS {
         let active = &*(key.values_in_service)(&mut active);
@@ -263,8 +266,8 @@ fn hide_value(path: &str, value: &mut String) {
     }
 }
 
-/// Removes the details from problems that the proxy's checks found, because HAProxy quotes the
-/// lines that it rejects. Does nothing unless `document` uses a stored sensitive value.
+/// Hides the details of HAProxy's configuration errors, because HAProxy quotes the rejected lines.
+/// The details are hidden only if `document` contains a secret from a stored revision.
 pub fn hide_secrets_in_proxy_problems(problems: &mut [ConfigProblem], document: &Document, state: &State) {
     let stored = secret_values(state.history.iter().flat_map(|revision| &revision.document.services));
     if secret_values(&document.services).is_disjoint(&stored) {

@@ -110,7 +110,8 @@ pub fn merge_warnings(
     merged
 }
 
-/// Puts the names of the reporting nodes before a warning's text, which may say "this node".
+/// Prefixes a warning with the names of the nodes that reported it, because the text may refer to
+/// "this node".
 fn prefix_reporting_nodes(view: &ClusterView, warning: &mut admin::Warning) {
     let is_local = warning.nodes.iter().all(|node| *node == view.node.name);
     let mut alive = view.members.iter().filter(|member| member.alive && member.raft_id.is_some());
@@ -199,7 +200,8 @@ fn warning_about_peer(view: &ClusterView, peer: &MemberView) -> Option<Warning> 
     let node = member_name_or_id(peer);
     match (peer.alive, belongs) {
         (true, true) => None,
-        // A node with a duplicate name cannot be admitted, and it reports that itself.
+        // The cluster cannot admit a node with a duplicate name. That node warns about the name
+        // itself, so no warning is needed here.
         (true, false) if view.members.iter().any(has_same_name) => None,
         (true, false) => Some(Warning::NodeNotMember { node, command: peer.node.join_command() }),
         (false, true) => Some(Warning::NodeUnreachable { node }),
@@ -228,8 +230,8 @@ fn no_standby_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     })
 }
 
-/// Returns a warning for each balancer that fails the readiness checks of a VIP group while another
-/// balancer passes them.
+/// Returns a warning for each balancer that is not ready to own a VIP group, provided that another
+/// balancer passes the group's readiness checks.
 fn not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let balancers = view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer);
     balancers.flat_map(move |member| {

@@ -26,8 +26,8 @@ use secrets::{
 
 /// The minimum passphrase length in characters. Anyone with the file can guess passphrases offline.
 const MIN_PASSPHRASE_CHARS: usize = 10;
-/// The maximum number of files in a backup. It allows for the node's own files and the certificates
-/// of several dozen admins.
+/// The maximum number of files in a backup. This is enough for the node's own files and the
+/// certificates of several dozen admins.
 const MAX_FILES: usize = 256;
 /// The maximum size of one file in bytes. Secrets and certificates take a few kilobytes.
 const MAX_FILE_LEN: u64 = 1 << 20;
@@ -118,7 +118,7 @@ impl Backup {
         secrets: Secrets,
     ) -> Result<Backup, ConvertError> {
         let document = Document::try_from(&exported.document.unwrap_or_default())?;
-        // Skip nodes that have left the cluster but are still listed in a node file.
+        // Skip nodes that have left the cluster but are still listed as peers in a `node.toml`.
         let members = members.into_iter().filter(|m| m.pending || m.is_member != Some(false)).map(|m| {
             let role = Role::from_wire(m.role)?;
             Ok::<_, ConvertError>(SavedMember { id: NodeId(m.id), name: m.name, role, address: m.address })

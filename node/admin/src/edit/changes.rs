@@ -198,8 +198,9 @@ impl ChangeList {
     }
 
     fn compare_groups(&mut self, object: &ConfigObject, old: &Group, new: &Group) {
-        // Splits a VIP group into its own TOML table, in which `track` lists only check names, and
-        // a map from each name to that tracked check's table.
+        // Compare a VIP group's tracked checks separately from its other settings. This closure
+        // returns the group's TOML table, with only the check names in `track`, and the table of
+        // each check by name.
         let split = |group: &Group| {
             let mut table = group_table(group);
             let names: Vec<String> = group.track.iter().map(TrackedCheck::effective_name).collect();

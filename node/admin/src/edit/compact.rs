@@ -27,7 +27,8 @@ pub fn to_compact_toml_with_admin_states(document: &Document) -> String {
     omit_defaults(document, document::to_toml(document))
 }
 
-/// Rewrites `full`, the full export of `document`, and keeps its leading comments.
+/// Removes the keys that have default values from `full`, which is the complete TOML export of
+/// `document`. The comments at the top are kept.
 fn omit_defaults(document: &Document, full: String) -> String {
     if document.groups.is_empty() && document.services.is_empty() {
         return full;

@@ -60,8 +60,8 @@ impl ValueType {
         }
     }
 
-    /// Converts `text` to this type. Other text stays a string, so that the configuration parser
-    /// accepts it or reports the error.
+    /// Converts `text` to a TOML value of this type. Text that does not fit the type becomes a TOML
+    /// string, which the configuration parser then accepts or rejects.
     fn parse_value(self, text: &str) -> Result<Value, String> {
         let integer = |text: &str| text.trim().parse().ok().map(Value::Integer);
         let typed = match self {
@@ -90,8 +90,8 @@ impl ValueType {
     }
 }
 
-/// Lists configuration keys with their value types: first the given keys, and then the keys of a
-/// table in `komainu_proto::keys`.
+/// Builds a list of configuration keys with their value types. The keys in the macro's arguments
+/// come first, followed by the keys that `komainu_proto::keys` declares for one TOML table.
 macro_rules! key_types {
     (
         { $($own:literal: $own_type:ident),* }
@@ -206,8 +206,8 @@ fn apply_edit(table: &mut Table, service: &Service, edit: &KeyEdit) -> Result<()
     }
     let mut value = edit.value(find_key(key, &service_key_types())?)?;
     match (key, &value) {
-        // Setting `vips` removes the key `vip`. Unsetting `vips` keeps the service's first address
-        // as `vip`.
+        // Setting `vips` removes the key `vip`. If `vips` is unset, the service's first address
+        // becomes its `vip`.
         ("vips", Some(_)) => drop(table.remove("vip")),
         ("vips", None) => drop(table.entry("vip").or_insert(service.vip.to_string().into())),
         // A `health` table without a type would mean a TCP check even for a UDP service.

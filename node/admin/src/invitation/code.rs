@@ -14,7 +14,8 @@ use data_encoding::{Encoding, Specification};
 use komainu_cluster::encryption::ClusterKey;
 use komainu_proto::domain::NodeId;
 
-/// Crockford's base 32, which reads easily confused letters as the digits that they resemble.
+/// Crockford's base 32 encoding. Its decoder accepts letters that look like digits, such as `O` for
+/// `0`.
 static CROCKFORD_BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = Specification::new();
     specification.symbols.push_str("0123456789ABCDEFGHJKMNPQRSTVWXYZ");

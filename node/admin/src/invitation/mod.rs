@@ -31,8 +31,8 @@ use crate::authority::CertificateAuthority;
 
 /// The lifetime of a join code.
 pub const JOIN_CODE_LIFETIME: Duration = Duration::from_secs(30 * 60);
-/// The maximum number of valid join codes, which is twice the maximum number of members. At the
-/// limit, a new code replaces the oldest one.
+/// The maximum number of join codes that are valid at the same time: twice the maximum cluster
+/// size. At the limit, a new code replaces the oldest one.
 const MAX_JOIN_CODES: usize = 32;
 /// The associated data for the encryption of the join request and its response.
 pub const ASSOCIATED_DATA: &[u8] = b"invitation";
@@ -53,7 +53,8 @@ struct PendingInvitation {
     /// The admin who requested the join code.
     requested_by: String,
     expires_at: Instant,
-    /// The name of the node that first used the join code. No other name is accepted afterwards.
+    /// The name of the node that first used the join code. A node with a different name cannot use
+    /// the code afterwards.
     bound_node_name: Option<String>,
 }
 
@@ -64,8 +65,8 @@ pub struct CreatedJoinCode {
     pub code: String,
     /// The address of the machine that may join. It is empty if the machine chooses its address.
     pub joining_node_address: String,
-    /// The name of the unreachable member that the code can replace. It is empty if the node is not
-    /// a member yet.
+    /// The name of the unreachable cluster member that a new machine can replace with this join
+    /// code. It is empty if the code is for a node that is not a member yet.
     pub replaced_member: String,
     /// The role of the joining node: balancer or witness.
     pub role: Role,
@@ -145,7 +146,8 @@ impl Invitations {
         })
     }
 
-    /// Returns the role that node `id` has in the cluster, or else in this node's file.
+    /// Returns the role of node `id` in the cluster. If the cluster does not know the role, returns
+    /// the role from the peer list in this node's `node.toml`.
     pub fn existing_node_role(&self, id: NodeId) -> Option<Role> {
         let view = self.cluster.get()?.current_cluster_view();
         // Ignore peers that are not members and have never sent a heartbeat, because the cluster
@@ -224,7 +226,8 @@ impl Invitations {
             }
             None => return refused("the inviting node has no secret_file".to_owned()),
         };
-        // Only a CA that Komainu created can be passed on to the new node.
+        // The new node receives the admin API's CA certificate and key only if Komainu created that
+        // CA.
         let files = self.node_config.admin.as_ref().and_then(|admin| admin.client_ca_file.parent());
         let authority = files.and_then(|dir| CertificateAuthority::load(dir).ok().flatten());
         let (authority_certificate, authority_key) = authority
@@ -283,13 +286,13 @@ pub fn timing_toml_section(timing: Timing) -> String {
     )
 }
 
-/// Returns the node with this ID if `komainu node join` has admitted it and it has not connected
-/// yet.
+/// Returns the node `id` if it was admitted with `komainu node join` but has not connected to the
+/// cluster yet.
 fn find_joining_node(view: &ClusterView, id: NodeId) -> Option<&NodeIdentity> {
     view.state.joining.iter().map(|joining| &joining.node).find(|node| node.id == id)
 }
 
-/// Checks that a node that the cluster does not know may get the ID `id`.
+/// Checks that `id` is a valid ID for a new node, and that it did not belong to a removed node.
 fn check_unused_id(id: NodeId, view: &ClusterView) -> Result<(), String> {
     if id.0 == 0 || id.0 > u64::from(u16::MAX) {
         return Err(format!("invalid node ID {}; expected a number from 1 to 65535", id.0));

@@ -121,8 +121,9 @@ pub(super) async fn allow_join(cluster: &ClusterHandle, node: NodeIdentity, who:
             .chain(view.state.members.iter().map(|m| &m.node))
             .any(|n| *n == node)
     };
-    // `join` returns only when the new node connects, which happens after its setup has finished.
-    // So wait only until the request is replicated.
+    // `join` returns only when the new node connects, and that node connects only after its setup
+    // has finished. Wait for the join request to be replicated instead of waiting for `join` to
+    // return.
     let (cluster_handle, wanted, who) = (cluster.clone(), node.clone(), who.to_owned());
     let mut join = tokio::spawn(async move { cluster_handle.join(wanted, &who).await });
     let seen = tokio::time::timeout(CLUSTER_VIEW_UPDATE_TIMEOUT, view.wait_for(|view| known(view)));

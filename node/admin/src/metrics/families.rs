@@ -213,8 +213,8 @@ fn add_group_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     );
 }
 
-/// Combines samples that have the same labels with `join`, and keeps their order. A service with
-/// several VIPs has one sample for each VIP.
+/// Merges samples that have the same labels, using `join` to combine their values. The order is
+/// preserved. Duplicates occur because a service has one sample for each of its VIPs.
 fn merge_by_labels(
     values: impl IntoIterator<Item = (Vec<String>, f64)>,
     join: fn(f64, f64) -> f64,

@@ -97,7 +97,7 @@ fn write_value(metric: &mut MetricEncoder<'_>, kind: MetricKind, value: f64) -> 
     }
 }
 
-/// Appends a metric with its samples to `into`.
+/// Appends a metric family, built from `definition` and `samples`, to the list `into`.
 ///
 /// Strict parsers reject the whole response if a series appears twice, so samples with equal labels
 /// are merged. Counters are added, and the last value of a gauge is used.

@@ -29,8 +29,8 @@ pub struct MetricsSnapshot {
     pub tracked_checks: Vec<TrackedCheckResult>,
     /// The results of the end-to-end probes that this node runs.
     pub vip_probe_results: Vec<ServiceProbeResult>,
-    /// The progress of the owner hook, the script that moves the addresses of this node's VIP
-    /// groups to this node. It is empty without an owner hook.
+    /// The progress of moving VIPs to this node with the `[owner_hook]` script. The list is empty
+    /// if no such script is configured.
     pub vip_move_progress: Vec<AddressMoveProgress>,
     /// Whether this node is eligible to own a VIP group.
     pub is_eligible_to_own_vips: bool,

@@ -352,7 +352,8 @@ impl MetricsSource for FakeLeaseSource {
     fn view(&self) -> ClusterView {
         let mut view = full_snapshot().cluster_view;
         view.leases[0] = LeaseView { node: NodeId(self.0), time_left: self.1, ..view.leases[0] };
-        // Turn `all_active` off, because every forwarding balancer would then respond with 200.
+        // Turn off `all_active`. In an active/active group, every forwarding balancer responds with
+        // 200, whether or not it holds the lease.
         let mut state = (*view.state).clone();
         let mut group = (*state.groups[0]).clone();
         group.config.all_active = false;

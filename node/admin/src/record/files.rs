@@ -97,9 +97,9 @@ impl DailyFiles {
         }
     }
 
-    /// Returns the lines of a period in the order in which they were written, and the time up to
-    /// which the result is complete. Stops at the end of the first day after which the text exceeds
-    /// `max_bytes`.
+    /// Reads the history lines from `since_ms` to `until_ms`, in the order in which they were
+    /// written. The daily files are read one at a time, and reading stops after a file if the text
+    /// exceeds `max_bytes`. Returns the text and the time up to which it is complete.
     pub(super) fn read(&self, since_ms: u64, until_ms: u64, max_bytes: usize, now_ms: u64) -> (String, u64) {
         let mut found = String::new();
         let requested = since_ms / DAY_MS..=until_ms / DAY_MS;

@@ -28,8 +28,8 @@ const MAX_QUEUED_REQUESTS: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the daemon waits for the last write when it shuts down.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The size in bytes after which a history read stops at the end of the current day's file. Even
-/// with the rest of that file, the result fits into one message between nodes.
+/// The soft limit in bytes for one read of the history. A read that exceeds the limit still
+/// finishes the current daily file. Even then, the result fits into one message between nodes.
 const MAX_CHUNK_BYTES: usize = 8 << 20;
 const DAY_MS: u64 = 86_400_000;
 
@@ -38,7 +38,7 @@ const DAY_MS: u64 = 86_400_000;
 pub struct HistoryChunk {
     /// The JSON lines.
     pub json_lines: String,
-    /// The time up to which the lines are complete, in Unix milliseconds.
+    /// The end of the period that this read of the history covers completely, in Unix milliseconds.
     pub complete_until_unix_ms: u64,
 }
 
@@ -116,8 +116,9 @@ impl HistoryStore {
         lock_recent_history(&self.recent_history).current_time_slot().clone()
     }
 
-    /// Returns the lines of a period, or only the first part of a long period. Returns `None` if
-    /// the history thread is overloaded or does not respond in time.
+    /// Reads the history from `since_ms` to `until_ms`. For a long period, the result may cover
+    /// only the beginning. Returns `None` if the history thread is overloaded or does not respond
+    /// in time.
     ///
     /// This blocks on the disk, so do not call it from an async task.
     pub fn read(&self, since_ms: u64, until_ms: u64) -> Option<HistoryChunk> {
@@ -138,8 +139,8 @@ impl HistoryStore {
             let (reply, response) = sync_channel(1);
             let sent =
                 self.request_sender.try_send(HistoryThreadRequest::Read { since_ms: 0, until_ms: 0, reply });
-            // The empty read request is queued after the write of the current time slot, so the
-            // reply to it means that the write is done.
+            // The history thread handles requests in order. Its reply to this empty read therefore
+            // confirms that the preceding write has finished.
             _ = sent.is_ok() && response.recv_timeout(CLOSE_TIMEOUT).is_ok();
         }
     }

@@ -24,7 +24,8 @@ pub enum HistoryLine {
     Event(Event),
     /// The counters of one five-minute period.
     Slot(TimeSlot),
-    /// A period in which clients were not served. A later line with the same start extends it.
+    /// An outage, in which clients were not served. If a later line has an outage with the same
+    /// start time, that line extends this outage.
     Outage(Outage),
 }
 
@@ -33,7 +34,8 @@ pub enum HistoryLine {
 pub struct TimeSlot {
     /// The start of the time slot in Unix milliseconds, a multiple of [`TIME_SLOT_DURATION_MS`].
     pub at_ms: u64,
-    /// The number of milliseconds in the time slot during which this node was collecting samples.
+    /// How many milliseconds of this five-minute time slot are covered by this node's samples of
+    /// the traffic counters.
     #[serde(rename = "seen_ms")]
     pub sampled_ms: u64,
     /// The owner of each VIP group at the end of the time slot.
@@ -114,9 +116,9 @@ pub fn parse_lines(text: &str) -> impl Iterator<Item = HistoryLine> + '_ {
     text.lines().filter_map(|line| serde_json::from_str(line).ok())
 }
 
-/// Parses all events in a history file, and the traffic time slots whose start time is in `slots`.
-/// Unless `with_counts` is set, only the start time of each time slot is parsed, because its
-/// counters can be large.
+/// Parses a history file. Returns all events, but only the traffic records that start within the
+/// time range `slots`. The counters of a traffic record can be large, so they are parsed only if
+/// `with_counts` is set.
 pub fn parse_lines_filtered(text: &str, slots: &Range<u64>, with_counts: bool) -> Vec<HistoryLine> {
     let mut lines = Vec::new();
     for line in text.lines() {

@@ -30,8 +30,8 @@ pub struct Outage {
     pub subject: String,
     /// The summary of the warning.
     pub summary: String,
-    /// The node's Raft log index at the start of the outage. It is set only if a VIP group lost its
-    /// owner while this node knew of no Raft leader.
+    /// This node's Raft log index when the outage began. It is set only for outages in which a VIP
+    /// group lost its owner while this node had no Raft leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_lost_at: Option<u64>,
 }
@@ -51,8 +51,8 @@ impl Outage {
             }
             "no_proxy_available" => service.mode.is_proxied(),
             "vip_not_found" => service.addresses().iter().any(|vip| vip.to_string() == self.subject),
-            // The subject of any other warning is a list of service names, each optionally followed
-            // by an address.
+            // All other warnings list the affected services in their `subject`, separated by
+            // commas. A service name may be followed by an address.
             _ => self.subject.split(", ").any(|entry| entry.split(' ').next() == Some(&service.name)),
         }
     }
@@ -129,8 +129,9 @@ pub(super) fn unreachable_periods(outages: &[Outage], service: &Service) -> Vec<
     periods
 }
 
-/// Inserts a period without an owner wherever a lease expired while the cluster had no quorum. The
-/// replicated events cannot record such periods.
+/// Corrects the ownership history of the VIP groups. If a lease expired while the cluster had no
+/// quorum, this inserts a period without an owner. Such periods are missing because events cannot
+/// be replicated without a quorum.
 pub fn insert_ownerless_periods(owners: &mut Vec<Ownership>, outages: &[Outage]) {
     for outage in outages.iter().filter(|outage| outage.leader_lost_at.is_some()) {
         *owners =

@@ -40,14 +40,15 @@ pub struct ReportBuilder {
     /// The five-minute time slots for which a node sampled the traffic counters less than half of
     /// the time. They are used only if no other node has more complete data.
     undersampled_time_slots: BTreeMap<u64, TimeSlot>,
-    /// The incomplete time slots of the node whose history is being read. A restart splits a slot
-    /// into parts, which are merged here.
+    /// The partial five-minute traffic records from the node whose history is being read. A daemon
+    /// restart splits a record into parts, which are merged here.
     unmerged_time_slots: BTreeMap<u64, TimeSlot>,
     unreachable_ms_by_node: BTreeMap<String, u64>,
     no_backend_drops: u64,
     traffic_by_service: BTreeMap<String, TrafficTotals>,
     traffic_by_time_slot: BTreeMap<u64, TrafficTotals>,
-    /// The start of the last time slot before `since_ms`, and the group owners in that slot.
+    /// The owner of each VIP group at the start of the report period. The owners come from the last
+    /// five-minute record before `since_ms`, and the number is that record's start time.
     initial_owners: (u64, BTreeMap<String, String>),
 }
 
@@ -189,8 +190,8 @@ impl ReportBuilder {
             .periods_without_traffic_data()
             .into_iter()
             .map(|(from, until)| (from.max(since_ms), until.min(until_ms)));
-        // A gap shorter than a time slot is only the time before the first sample, so it is not
-        // reported.
+        // Do not report gaps of less than five minutes in the traffic data. Such a gap is only the
+        // time before the counters were first sampled.
         let gaps = gaps.filter(|(from, until)| until - from >= TIME_SLOT_DURATION_MS);
         let gaps =
             gaps.map(|(from_unix_ms, until)| TimeSpan { from_unix_ms, until_unix_ms: Some(until) }).collect();

@@ -13,8 +13,9 @@ use super::line::{TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum size in bytes of a VIP probe's TCP handshake, in both directions together.
 const MAX_VIP_PROBE_BYTES: u64 = 400;
-/// The maximum number of VIP probe connections that can be subtracted from the next traffic sample
-/// because the VIP's owner has not counted them yet.
+/// The balancers' own probe connections to a VIP are subtracted from the traffic totals. If the
+/// VIP's owner has not counted some probes yet, at most this many are subtracted from the next
+/// sample instead.
 const MAX_CARRIED_OVER_VIP_PROBES: u64 = 3;
 
 /// The counters of one backend: new connections, bytes and 5xx responses.
@@ -108,8 +109,8 @@ impl TrafficAccumulator {
                     services.remove(name);
                 }
             }
-            // Limit the number of probes left to subtract from the next sample, because some probes
-            // never reach the VIP's owner.
+            // Probes that the VIP's owner has not counted yet are subtracted from the next traffic
+            // sample. Limit their number, because some probes never reach the owner.
             *probes = (*probes).min(MAX_CARRIED_OVER_VIP_PROBES);
             *probes > 0
         });

@@ -8,9 +8,9 @@ use komainu_proto::domain::Role;
 
 use crate::reader::TomlSection;
 
-/// The default interval between runs of the owner hook script. It is short enough to correct a late
-/// cloud API call by a former owner, and long enough for cloud providers with rate limits (Hetzner
-/// allows 3600 calls per hour).
+/// The default interval between runs of the script that moves VIPs to their owner. The script is
+/// repeated because a delayed cloud API call from the former owner can move a VIP back. The
+/// interval respects the rate limits of cloud providers (Hetzner allows 3600 calls per hour).
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 /// The default timeout of the owner hook script. Moving a failover address of a Hetzner dedicated
 /// server takes up to 60 s.

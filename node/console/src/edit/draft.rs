@@ -76,8 +76,8 @@ impl EditedItem {
                 let service = &document.services[index];
                 let mut table = value::service_table(service);
                 table.insert("vip".to_owned(), service.vip.to_string().into());
-                // Omit the group and a default scheduler, so that they are derived again if the
-                // user changes the VIP or the mode.
+                // Remove `group`, and remove `scheduler` if it is the default. Both then follow
+                // automatically if the user changes the service's VIP or mode.
                 table.remove("group");
                 if service.scheduler == Scheduler::usual(service.mode) {
                     table.remove("scheduler");
@@ -111,9 +111,9 @@ impl EditedItem {
         self.kind.fields().iter().filter(|field| field.is_key)
     }
 
-    /// Merges the changes that other users made between `base` and `current` into a submitted form.
-    /// Returns the labels of the fields that both sides changed, where the submitted text wins.
-    /// The list of backends is merged line by line.
+    /// Performs a three-way merge of a submitted form with other users' changes from `base` to
+    /// `current`. If both sides changed a field, the submitted value wins. Returns the labels of
+    /// these conflicting fields. The backend list is merged line by line.
     pub(super) fn merge_concurrent_changes(
         &self,
         submitted: &mut FormFields,
@@ -237,8 +237,8 @@ impl EditedItem {
         for field in self.config_key_fields() {
             let (name, text) = (field.name.as_str(), submitted.get_untrimmed(&field.name));
             if !field.visible_when.is_met(submitted) {
-                // If a form field is hidden, remove its configuration key only if the field was
-                // visible before this edit.
+                // The submitted settings hide this form field. Remove its configuration key only if
+                // the field was visible before this edit.
                 if field.visible_when.is_met(&shown) {
                     value::set_at_dotted_path(&mut table, name, None);
                 }
@@ -305,8 +305,9 @@ fn parse_item_table(
     Ok(parsed.document)
 }
 
-/// Puts a service into the group that has its VIP, and creates that group if there is none. Adds
-/// the form's SNAT addresses to the group. Returns the group's path if the group was changed.
+/// Assigns a service to the VIP group that contains its VIP, and creates the group if necessary.
+/// The SNAT addresses from the form are added to the group. If the group changed, returns its
+/// configuration path, such as `group[2]`.
 fn assign_to_vip_group(
     groups: &mut Vec<Group>,
     service: &mut Service,

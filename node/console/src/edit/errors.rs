@@ -45,7 +45,8 @@ pub(super) struct ConfigItemLocation {
     pub(super) kind: ConfigItemKind,
     /// The item's path in errors, such as `service[3]`. It is empty for an item that is removed.
     pub(super) path: String,
-    /// The path of the group that a service form creates or adds a SNAT address to.
+    /// The configuration path of a VIP group, such as `group[2]`. It is set if a service form
+    /// creates that group or adds a SNAT address to it.
     pub(super) group_path: Option<String>,
     /// Whether the form creates a VIP group. The new group is the last one in the configuration,
     /// and has no page to link to yet.
@@ -94,7 +95,8 @@ impl ConfigItemLocation {
         let group = |index: usize| document.groups.get(index).map(|group| group.name.as_str());
         let service = |index: usize| document.services.get(index).map(|service| service.name.as_str());
         let other_item = if field.is_empty() && own_key.is_none() { path.as_str() } else { "" };
-        // A service's mode and VIP depend on the addresses of its group.
+        // For an error in a service's `mode` or `vip`, link to the service's VIP group, because
+        // both settings depend on the group's addresses.
         let own_group = service_config
             .filter(|_| path.ends_with(".mode") || path.ends_with(".vip"))
             .map(|service| service.group.as_str());

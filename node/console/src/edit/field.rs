@@ -90,7 +90,8 @@ impl FormSection {
     ];
 }
 
-/// The settings under which a field applies. `console.css` hides the field in all other cases.
+/// The condition under which a form field is visible. `console.css` hides the field if the
+/// condition is not met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VisibleWhen {
     Always,
@@ -241,7 +242,8 @@ impl FormField {
         FormField::new(name, &label, input, &help)
     }
 
-    /// Returns the key's path in mode `tcp`, if both proxy modes share this field.
+    /// Returns `tcp.KEY` for a form field named `http.KEY`, if the setting exists in both mode
+    /// `tcp` and mode `http`.
     pub(super) fn tcp_key(&self) -> Option<String> {
         let key = self.name.strip_prefix("http.").filter(|key| TCP_KEYS.contains(key))?;
         Some(format!("tcp.{key}"))
@@ -414,8 +416,8 @@ fn service_fields() -> Vec<FormField> {
     fill_in_field_defaults(fields, &defaults)
 }
 
-/// Returns where a field of the service form is shown. A key that is not named here goes into the
-/// collapsed section of its table.
+/// Returns the section and the visibility condition of a field in the service form. By default, a
+/// field goes into the collapsed section for its TOML table.
 fn service_field_placement(name: &str) -> (FormSection, VisibleWhen) {
     use VisibleWhen::*;
     // A key that exists in both proxy modes, `tcp` and `http`, has one form field for both.

@@ -22,7 +22,8 @@ pub(super) struct FieldView {
     pub(super) name: &'static str,
     pub(super) label: &'static str,
     pub(super) is_key: bool,
-    /// The configuration key that is shown instead of `name` while the mode is `tcp`.
+    /// The configuration key that the form displays for this field if the service is in mode `tcp`.
+    /// It replaces `name`.
     pub(super) tcp_key: Option<String>,
     /// The pieces of the help text, each with a flag that marks it as inline code.
     pub(super) help: Vec<(bool, &'static str)>,

@@ -14,7 +14,7 @@ pub(super) struct ServiceTemplate {
     pub(super) id: &'static str,
     pub(super) title: &'static str,
     pub(super) description: &'static str,
-    /// The values that the template shares with similar templates.
+    /// The preset form values that this service template has in common with similar templates.
     common_field_values: FieldValues,
     /// The form values that are specific to this template.
     own_field_values: FieldValues,
@@ -30,8 +30,8 @@ const HTTPS_PRESET: FieldValues = &[
     ("acme.order", "yes"),
     ("health.type", "tcp"),
 ];
-/// The preset form values for a service that adds a URL path to an existing HTTPS host. The
-/// existing service of that host already provides the certificate and the HTTPS redirect.
+/// The preset form values for a service that serves one URL path of an existing HTTPS site. They
+/// include no certificate and no HTTPS redirect, because the site's main service provides both.
 const HTTPS_PATH_PRESET: FieldValues =
     &[("mode", "http"), ("port", "443"), ("http.tls", "yes"), ("health.type", "tcp")];
 const TCP_PRESET: FieldValues = &[("mode", "nat"), ("health.type", "tcp")];
@@ -377,9 +377,9 @@ impl ServiceTemplate {
         FormFields(defaults.chain(own).collect())
     }
 
-    /// Returns whether a form field must always be filled in. Some fields are optional: host names
-    /// are needed only for an ACME order, backends can come from DNS, and Redis may need no user
-    /// name or no login at all.
+    /// Returns whether this template makes a form field mandatory. Fields with an example are
+    /// mandatory, with three exceptions. Host names are needed only for an ACME order, backends can
+    /// come from DNS, and Redis may need no user name or password.
     pub(super) fn requires_field(&self, field: &str) -> bool {
         let is_optional = matches!(
             (self.id, field),

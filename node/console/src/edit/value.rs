@@ -149,8 +149,8 @@ pub(super) fn is_same_field_text(input: InputKind, a: &str, b: &str) -> bool {
     normalise(a) == normalise(b)
 }
 
-/// Converts the text of a field to a value, or to `None` if the field is empty. `before` is the
-/// key's previous value.
+/// Parses the text of a form field as a TOML value. Returns `None` if the field is empty. `before`
+/// is the value that the configuration had before the edit.
 ///
 /// # Errors
 /// Returns a message for the user if the text has the wrong syntax for the field.
@@ -244,8 +244,9 @@ fn format_backend_line(backend: &Table) -> String {
     line
 }
 
-/// Applies the changes between the backend lists `base` and `current` to the list `submitted`. Also
-/// returns whether both sides changed the same backend, in which case the submitted list wins.
+/// Performs a three-way merge of backend lists: applies the changes from `base` to `current` to the
+/// `submitted` list. If both sides changed the same backend, the submitted line wins. Returns the
+/// merged list and whether there was such a conflict.
 pub(super) fn merge_backends(base: &str, current: &str, submitted: &str) -> (String, bool) {
     let base_lines: HashMap<&str, &str> = lines_by_backend_name(base).collect();
     let current_lines: HashMap<&str, &str> = lines_by_backend_name(current).collect();
@@ -275,8 +276,8 @@ fn generate_backend_name(endpoints: &str) -> String {
     parts.join("-")
 }
 
-/// Parses the format of [`format_backend_line`], in which the name is optional. A backend that is
-/// in `before` keeps its other keys.
+/// Parses a backend from a line in the format of [`format_backend_line`]. The name is optional. If
+/// the backend already exists in `before`, it keeps the settings that the line cannot express.
 fn parse_backend(line: &str, before: &[Table]) -> Result<Table, String> {
     let invalid = |expected: &str| {
         format!(

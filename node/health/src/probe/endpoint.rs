@@ -1,5 +1,5 @@
-//! Connects a check to a backend, either directly or to the backend's VIP through the tunnel that
-//! client packets use.
+//! Opens the connection of a health check. It goes either directly to the backend, or to the VIP
+//! through the same tunnel as client packets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
@@ -17,7 +17,8 @@ pub(super) struct CheckEndpoint<'a> {
     pub(super) address: SocketAddr,
     /// Whether TCP connections begin with a PROXY protocol header.
     pub(super) proxy_protocol: bool,
-    /// In mode `tunnel`, the backend and the data path's table that routes checks to it.
+    /// Set only in mode `tunnel`: the backend's tunnel endpoint, and the data path's table that
+    /// sends health checks through the tunnel.
     pub(super) tunnel: Option<(TunnelTarget, &'a TunnelledChecks)>,
     /// The timeout of the check.
     pub(super) timeout: Duration,

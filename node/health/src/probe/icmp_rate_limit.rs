@@ -22,8 +22,8 @@ use tokio::time::Instant;
 
 /// The assumed interval between two ICMP errors from one host, slightly longer than on Linux.
 const ICMP_ERROR_INTERVAL: Duration = Duration::from_millis(1100);
-/// The number of ICMP errors that a host may send in a burst, minus one that is left for other
-/// traffic from this node.
+/// The number of ICMP errors that health checks may trigger from one host in a burst. It is one
+/// less than the host's burst limit, which leaves one error for other traffic from this node.
 const ICMP_ERROR_BURST: u32 = 5;
 /// After this time without an ICMP error, a host may send a full burst of errors again.
 const ICMP_BURST_REFILL_TIME: Duration = Duration::from_millis(1100 * (ICMP_ERROR_BURST as u64 + 1));
@@ -31,8 +31,9 @@ const ICMP_BURST_REFILL_TIME: Duration = Duration::from_millis(1100 * (ICMP_ERRO
 /// Whether the host's ICMP rate limit allows a port to be checked now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RateLimitDecision {
-    /// The UDP port may be checked, but no ICMP error is reserved for it in the host's ICMP rate
-    /// limit. See [`IcmpRateLimits::no_response_means_port_open`].
+    /// The UDP port may be checked, but no token is reserved for it in the host's ICMP rate limit.
+    /// The host might therefore suppress the port unreachable error. See
+    /// [`IcmpRateLimits::no_response_means_port_open`].
     WithoutIcmpToken,
     /// The port may be checked, and one ICMP error in the host's rate limit is reserved for it.
     WithIcmpToken,
@@ -46,7 +47,8 @@ pub(super) enum RateLimitDecision {
 /// Estimates the ICMP rate limit of each host that has recently reported a closed port.
 #[derive(Debug)]
 pub(super) struct IcmpRateLimits {
-    /// The time at which tracking began. Earlier errors are unknown.
+    /// When this node began tracking the hosts' ICMP rate limits. ICMP errors before that time are
+    /// unknown.
     tracking_started_at: Instant,
     hosts: Mutex<HashMap<IpAddr, HostRateLimit>>,
 }
@@ -61,13 +63,14 @@ impl Default for IcmpRateLimits {
 struct HostRateLimit {
     /// The time of the latest ICMP error.
     last_icmp_error_at: Instant,
-    /// The estimated level of the host's token bucket at `refilled_at`. One token corresponds to
-    /// [`ICMP_ERROR_INTERVAL`].
+    /// The estimated level of the host's ICMP token bucket at `refilled_at`. The level is a
+    /// duration, and each ICMP error costs one [`ICMP_ERROR_INTERVAL`].
     token_bucket_level: Duration,
     refilled_at: Instant,
     /// The ports that were closed at their latest check.
     closed_ports: HashSet<SocketAddr>,
-    /// The ports that are waiting for the rate limit, each with the deadline for its next check.
+    /// The UDP ports whose checks are waiting for the host's ICMP rate limit. Each port leaves the
+    /// queue if it is not due for a check again by the given time.
     ports_awaiting_check: VecDeque<(SocketAddr, Instant)>,
 }
 
@@ -90,8 +93,8 @@ impl IcmpRateLimits {
             return RateLimitDecision::WithoutIcmpToken;
         }
         host.refill(now);
-        // Keep the port in the queue for two check intervals, because intervals vary and responses
-        // take time.
+        // A port keeps its place in the ICMP rate limit queue for two check intervals, because
+        // intervals vary and responses take time.
         let until = now + again * 2 + ICMP_ERROR_INTERVAL;
         host.ports_awaiting_check.retain(|(port, until)| *port == address || *until >= now);
         let place = match host.ports_awaiting_check.iter().position(|(port, _)| *port == address) {
@@ -138,9 +141,9 @@ impl IcmpRateLimits {
         }
     }
 
-    /// Returns whether the UDP port `address` is open, given that it did not respond to the check
-    /// sent at `sent_at`. The port counts as open if the host's ICMP rate limit would have allowed
-    /// a port unreachable error.
+    /// Decides whether a UDP port is open after the check sent at `sent_at` got no response. The
+    /// port counts as open if the host's ICMP rate limit would have allowed a port unreachable
+    /// error.
     pub(super) fn no_response_means_port_open(
         &self,
         address: SocketAddr,

@@ -95,7 +95,8 @@ impl NetworkProber {
         }
     }
 
-    /// Enables checks through the data path's tunnels, for backends in other network segments.
+    /// Lets the prober send health checks through the data path's tunnels, to reach backends in
+    /// other network segments.
     #[must_use]
     pub fn with_tunnels(self, lane: SharedPacketDataPath) -> Self {
         NetworkProber { data_path: Some(lane), ..self }
@@ -116,7 +117,8 @@ impl NetworkProber {
         self.run_check(&CheckEndpoint { address, proxy_protocol, tunnel: None, timeout: within }, check).await
     }
 
-    /// Runs `check` against the VIP `address` on the backend at the other end of `tunnel`.
+    /// Runs `check` through `tunnel` to a backend. The destination `address` is the VIP, as it is
+    /// for client packets.
     pub async fn check_through_tunnel(
         &self,
         tunnel: TunnelTarget,

@@ -79,9 +79,9 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
     }
 }
 
-/// Returns whether the bytes from offset `before` onwards can change the result of [`parse_head`].
-/// That function always parses from the start, so calling it for every small piece of a long header
-/// section would take seconds.
+/// Returns whether the newly received bytes, which start at offset `before`, can change the result
+/// of [`parse_head`]. That function always parses from the start, so calling it after every small
+/// read of long headers would take seconds.
 pub(super) fn head_needs_reparse(response: &[u8], before: usize) -> bool {
     // The empty line that ends the headers may have started in the previous read.
     response.len() <= 2 * MAX_STATUS_LINE_LEN || end_of_head(&response[before.saturating_sub(3)..]).is_some()

@@ -210,7 +210,8 @@ fn unprivileged_command() -> Result<Command, String> {
             .args([format!("--reuid={}", user.uid), format!("--regid={}", user.gid)])
             .arg("--clear-groups");
     } else {
-        // This also clears the ambient capabilities, which a change of user would have cleared.
+        // The user does not change in this case, so the ambient capabilities would survive.
+        // Clearing the inheritable capabilities clears them too.
         command.arg("--inh-caps=-all");
     }
     command.args(["--no-new-privs", "--"]);

@@ -27,8 +27,9 @@ impl ScriptFixture {
         created.chmod("", 0o755);
         created.chmod("out", 0o777);
         for (name, text) in scripts {
-            // A child process writes the file. If this process opened it, the descriptor could leak
-            // into another test's child, and running the script would fail with ETXTBSY.
+            // Write the script from a child process. If this process opened the file, another
+            // test's child process could inherit the descriptor. Running the script would then fail
+            // with ETXTBSY.
             let text = format!("#!/bin/sh\ncd {}\n{text}\n", created.path("out").display());
             let mut write = std::process::Command::new("sh");
             write.args(["-c", "printf %s \"$0\" >\"$1\"", &text]).arg(created.path(name));
@@ -171,7 +172,8 @@ async fn hanging_script_is_limited_and_does_not_delay_another() {
     assert!(run_check(scripts.prober.clone(), script_health_check("quick")).await.has_passed());
     assert!(hanging.try_join_next().is_none());
     assert_eq!(scripts.pids().len(), 32);
-    // Removing a check from the configuration aborts its task in the same way.
+    // Abort the tasks of the hanging checks, as the scheduler does when a check is removed from the
+    // configuration.
     hanging.shutdown().await;
     scripts.wait_until_all_exited().await;
 }

@@ -166,8 +166,9 @@ impl<'a> CheckSession<'a> {
         result
     }
 
-    /// Asks the backend to close the connection and reads until it does. Closing a socket with
-    /// unread data, or any socket of a tunnelled check, would send a reset.
+    /// Closes the connection gracefully: sends the quit message or shuts down the write side, and
+    /// then reads until the backend closes. Simply closing the socket would send a TCP reset if it
+    /// has unread data or if the check uses a tunnel.
     async fn close(&mut self) -> io::Result<()> {
         if self.quit_message.is_empty() {
             self.stream.shutdown().await?;
@@ -184,8 +185,9 @@ impl<'a> CheckSession<'a> {
     }
 }
 
-/// Returns the failure reason for a health check that `event`, such as a timeout, interrupted.
-/// `awaited` describes the response that the check was waiting for.
+/// Returns the failure reason for a health check that was interrupted while it waited for a
+/// response. `event` names the interruption, such as a timeout, and `awaited` describes the
+/// expected response.
 pub(super) fn describe_interrupted_wait(
     check: &HealthCheck,
     event: &str,

@@ -376,8 +376,8 @@ async fn backend_shared_by_services_is_checked_once() {
     assert_eq!(fixture.health_reports(), [(1, Health::Down)], "fall = 3");
     sleep_ms(2_500).await;
     assert_eq!(fixture.health_reports().len(), 2, "fall = 5");
-    // A new backend gets its health state immediately. The check continues until its last backend
-    // is removed.
+    // A backend that joins a shared health check gets its health state immediately. The shared
+    // check keeps running until its last backend is removed.
     fixture.set_failing_backends(&[]);
     let check_times = fixture.check_times(1).len();
     fixture.checker.set_targets(vec![patient(3), patient(4)]);

@@ -30,9 +30,9 @@ use super::https::AcmeHttpClient;
 use super::{dns, order_schedule, renewal};
 use crate::proxy::certificate::{self, now_ms};
 
-/// The time that all proxies get to load the challenge responses before the CA fetches them. They
-/// check for changes every 50 ms, but a reload or a busy machine can delay that, and a failed
-/// validation postpones the order by minutes.
+/// How long to wait for all proxies to load the ACME challenge responses before the CA is asked to
+/// fetch them. The proxies check for changes every 50 ms, but a reload or a busy machine can delay
+/// them. A failed validation would postpone the order by minutes.
 const CHALLENGE_PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// How often and for how long the order's status is polled.
 const ORDER_POLL_POLICY: RetryPolicy = RetryPolicy::new()
@@ -282,8 +282,8 @@ impl AcmeOrderAttempt<'_> {
             }
         }
         self.attempt_state.answers = answers;
-        // Keep the TXT records that another node left behind, so that they are removed with the new
-        // ones.
+        // Keep track of the TXT records from another node's earlier attempt, so that they are
+        // cleaned up together with the new records.
         self.attempt_state.records.retain(|record| !records.contains(record));
         self.attempt_state.records.extend(records.iter().cloned());
         self.save_progress().await?;
@@ -363,8 +363,9 @@ impl AcmeOrderAttempt<'_> {
     async fn hand_over_order(&mut self, why: String) {
         tracing::info!(certificate = self.order.name, why, "passed the ACME order to another balancer");
         self.order.failures = self.order.failures.saturating_add(1);
-        // Back off only if the previous balancer also declined the order. If that balancer tried
-        // and failed instead, the next balancer takes its turn immediately.
+        // This balancer cannot handle the ACME order. Back off only if the previous balancer could
+        // not handle it either. If the previous balancer made a real attempt that failed, the next
+        // balancer tries immediately.
         let previous_node_declined = !self.order.error.is_empty() && !self.order.error_from_attempt;
         let all_declined = previous_node_declined
             && (self.order.failures as usize).is_multiple_of(self.balancer_count.max(1));
@@ -374,8 +375,8 @@ impl AcmeOrderAttempt<'_> {
             now_ms()
         };
         (self.order.error, self.order.error_from_attempt) = (why, false);
-        // Let another node resume the attempt, in case this node started it before `dns_command`
-        // was removed.
+        // Release the ACME attempt so that another node can resume it. This node may have started
+        // the attempt before its `dns_command` was removed.
         let attempt = self.order.attempt.clone().map(|attempt| OrderAttempt { node: None, ..attempt });
         if let Err(AttemptError::Superseded(why)) = self.replicate_progress(attempt, None).await {
             tracing::info!(

@@ -30,8 +30,8 @@ pub fn next_attempt_at_unix_ms(now_ms: u64, failures: u32, rest: Duration) -> u6
     now_ms + pause.min(MAX_RETRY_DELAY_MS).max(rest)
 }
 
-/// Returns the certificate order that this node should work on now. This may be an order that
-/// another node started, if that node is unreachable and listed in `gone`.
+/// Returns the certificate order that this node should work on now. This node may take over an
+/// order from one of the unreachable nodes in `gone`.
 pub fn next_due_order(view: &ClusterView, now_ms: u64, gone: &[NodeId]) -> Option<Arc<CertificateOrder>> {
     let own = view.node.id;
     let due = view.state.orders.iter().filter(|order| order.next_ms <= now_ms);
@@ -109,8 +109,8 @@ fn challenge_vips(state: &State, host: &str) -> Result<Vec<IpAddr>, String> {
     let vip = first.vip;
     let requirement = format!("the CA validates {host} on port 80 of {vip}");
     let other = state.services.iter().map(|s| &s.config);
-    // A service with a port range does not block port 80, because a single-port service takes
-    // precedence.
+    // Look for a non-HTTP service that occupies port 80. Ignore services with a port range, because
+    // an HTTP service on the single port 80 would take precedence over them.
     let mut other = other.filter(|s| {
         s.mode != Mode::Http
             && s.last_port.is_none()
@@ -223,8 +223,8 @@ mod tests {
         assert!(error_for(&alone, "shop.example").contains("set redirect_from = 80 in service shop"));
         let nat = alone.clone() + &service_toml("old", "192.0.2.100", 80, "nat", "");
         assert!(error_for(&nat, "shop.example").contains("belongs to service old in mode nat"));
-        // A service on port 80 of another VIP does not help, but any HTTP service on the same VIP
-        // does.
+        // The `http-01` challenge needs an HTTP service on port 80 of the host's own VIP. That
+        // service may be for any host name, but a service on another VIP does not count.
         let elsewhere = alone.clone() + &service_toml("plain", "192.0.2.101", 80, "http", "");
         assert!(error_for(&elsewhere, "x.a.example").is_empty(), "it takes every host");
         let named = "[service.http]\nhosts = [\"b.example\"]\n";

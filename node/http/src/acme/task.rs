@@ -18,7 +18,8 @@ use crate::proxy::certificate::{self, now_ms};
 /// The interval between checks for due certificate orders while the cluster state is unchanged.
 /// Orders also become due as time passes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The delay after an attempt, which lets its outcome reach this node's copy of the cluster state.
+/// The pause after an attempt to obtain a certificate. It gives Raft time to apply the attempt's
+/// result to this node's copy of the cluster state.
 const DELAY_AFTER_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a node must be unreachable before another node takes over its certificate order. A node
 /// that only paused briefly may still receive the CA's responses.

@@ -31,11 +31,12 @@ const MAX_BROWSER_EC_KEY_BITS: usize = 384;
 /// Minimum size of an RSA key in bits.
 const MIN_RSA_BITS: usize = 2048;
 
-/// The word that [`describe_key_type`] starts with for RSA keys.
+/// The prefix of the description that [`describe_key_type`] returns for an RSA key, as in `RSA
+/// 2048`.
 pub const RSA_KEY_PREFIX: &str = "RSA";
 
-/// Maximum length in bytes of a chain with its key. After encryption and Base64 encoding it must
-/// fit into [`MAX_ENCRYPTED_LEN`].
+/// The maximum length in bytes of a certificate chain and its private key in PEM format. After
+/// encryption and Base64 encoding, the text must fit into [`MAX_ENCRYPTED_LEN`].
 const MAX_PEM_LEN: usize = MAX_ENCRYPTED_LEN / 4 * 3 - 1024;
 
 /// A validated certificate with its chain and key.
@@ -47,7 +48,7 @@ pub struct InspectedCertificate {
     pub not_after_ms: u64,
     /// The name of the issuer.
     pub issuer: String,
-    /// Warnings about problems that do not prevent its use.
+    /// Warnings about problems that do not make the certificate unusable.
     pub warnings: Vec<ChangeWarning>,
     /// The chain and the key as canonical PEM text.
     pub pem: String,
@@ -119,7 +120,8 @@ pub fn validate_chain_and_key(chain: &str, key: &str, now_ms: u64) -> Result<Ins
 /// One such certificate keeps HAProxy from starting.
 fn describe_weak_cryptography(certificate: &X509Certificate<'_>) -> Option<&'static str> {
     let signature = certificate.signature_algorithm.algorithm.to_id_string();
-    // The signature of a self-signed certificate is never verified.
+    // A weak signature algorithm is harmless in a self-signed certificate, because its signature is
+    // never verified.
     if certificate.issuer() != certificate.subject() && WEAK_SIGNATURES.contains(&signature.as_str()) {
         return Some("the signature uses SHA-1 or MD5");
     }
@@ -235,11 +237,13 @@ fn encryption_context_label(name: &str) -> String {
     format!("certificate {name}")
 }
 
-/// Returns whether a certificate expires soon enough to raise a warning. If this node cannot
-/// decrypt the certificate to read its lifetime, it uses the longest warning period.
+/// Returns whether a certificate expires soon enough to raise a warning. The warning period depends
+/// on the certificate's lifetime. If this node cannot decrypt the certificate to read the lifetime,
+/// the longest warning period applies.
 pub fn expires_soon(certificate: &Certificate, secret: Option<&ClusterKey>, now_ms: u64) -> bool {
     let left = certificate.not_after_ms.saturating_sub(now_ms);
-    // Test the longest period first, so that only a few certificates need to be decrypted.
+    // Compare with the longest warning period first, so that only certificates close to expiry need
+    // to be decrypted.
     left < certificate_expiry::MAX_WARNING_PERIOD_MS && {
         let pem = secret.and_then(|secret| decrypt_certificate(secret, certificate));
         let begins = pem.and_then(|pem| certificate_expiry::not_before_ms(&pem));
@@ -314,7 +318,8 @@ mod tests {
         let now = now_ms();
         let good = validate_chain_and_key(&(own.clone() + &ca), &key, now).unwrap();
         assert_eq!((good.hosts, good.warnings), (vec!["*.example.com".to_owned()], vec![]));
-        // Order, duplicates and unrelated blocks make no difference.
+        // The result is the same if the PEM blocks are reordered, duplicated or mixed with
+        // unrelated certificates and keys.
         let mixed =
             validate_chain_and_key(&(ca.clone() + &other_ca + &own + &own), &(other_key.clone() + &key), now)
                 .unwrap();

@@ -60,8 +60,9 @@ impl CertificateChain {
         while let Some(at) = find_next_issuer(&certificates, &rest)? {
             certificates.push(rest.remove(at));
         }
-        // The remaining certificates are unrelated. If the leaf's issuer is missing as well, the
-        // user has probably supplied the chain of another site.
+        // The remaining certificates are not part of the chain. If some remain and the leaf
+        // certificate's issuer was not found, the user has probably supplied the chain of another
+        // site.
         let last = parse_certificates(&certificates)?;
         if let Some(last) = last.last().filter(|last| last.issuer() != last.subject())
             && certificates.len() == 1
@@ -85,8 +86,9 @@ impl CertificateChain {
     }
 }
 
-/// Returns the index in `rest` of the next certificate: the issuer of the last one, or a
-/// cross-signed certificate of an earlier issuer, which older clients need.
+/// Returns the index in `rest` of the certificate to append to `chain`. This is the issuer of the
+/// chain's last certificate, if present. Otherwise it is a cross-signed certificate of an earlier
+/// issuer, which older clients need.
 fn find_next_issuer(
     chain: &[CertificateDer<'_>],
     rest: &[CertificateDer<'static>],

@@ -16,9 +16,9 @@ use super::runtime_certificates::ChallengeResponses;
 use super::servers::{self, HaproxyServers};
 use super::{ca_validation, config, hash_cost};
 
-/// Returns the reasons why the proxy could not run `document`. HAProxy's own check is skipped if
-/// this node cannot run HAProxy, and counts as failed if it does not complete. This function
-/// blocks.
+/// Returns the errors that would prevent HAProxy from running the configuration `document`.
+/// HAProxy's own configuration check is skipped if this node cannot run HAProxy. A check that does
+/// not complete is reported as an error. This function blocks.
 pub fn check_document(
     document: &Document,
     certificates: &[Arc<Certificate>],
@@ -33,8 +33,8 @@ pub fn check_document(
     if !problems.is_empty() {
         return problems;
     }
-    // Leave out the users. Their password hashes are already validated, and HAProxy would spend the
-    // whole timeout computing them.
+    // Omit the basic authentication users from HAProxy's configuration check. Their password hashes
+    // are already validated, and HAProxy would use up the timeout computing them.
     model.pools.iter_mut().for_each(|pool| pool.proxy_settings.users.clear());
     let certificates = if model.terminates_tls() { certificates } else { &[] };
     match run_haproxy_check(&model, &servers::servers_from_document(document), certificates, secret) {
@@ -78,7 +78,8 @@ fn run_haproxy_check(
         if alerts.is_empty() || !rejected.is_empty() {
             return Ok(alerts);
         }
-        // A stored certificate that HAProxy rejects is not an error in the new configuration.
+        // HAProxy may have rejected a certificate that was stored earlier, which is not an error in
+        // the new configuration. Repeat the check without such certificates.
         rejected = rejected_certificates(&files)?;
         if rejected.is_empty() {
             return Ok(alerts);
@@ -117,7 +118,8 @@ fn rejected_certificate_files(files: &[&OwnedFd]) -> Result<BTreeMap<usize, Stri
         }
         let mut text = "defaults\n  mode http\n  timeout client 1s\nfrontend certificates\n".to_owned();
         for (index, file) in indexes.iter().zip(&remaining) {
-            // HAProxy continues after an invalid `bind` line, and its alert quotes the port.
+            // Give each certificate its own port. HAProxy continues after an invalid `bind` line
+            // and quotes the port in its alert, which identifies the rejected certificate.
             let _ = writeln!(text, "  bind 127.0.0.1:{} ssl crt {}", index + 1, process::fd_path(file));
         }
         let locate = |alert: &HaproxyAlert| {
@@ -133,7 +135,8 @@ fn rejected_certificate_files(files: &[&OwnedFd]) -> Result<BTreeMap<usize, Stri
         if found.is_empty() {
             return Ok(rejected);
         }
-        // Only HAProxy's first alerts are collected, so check the remaining files again.
+        // Only the first few alerts of a HAProxy run are collected, so run HAProxy again on the
+        // remaining certificate files.
         rejected.extend(found);
     }
 }

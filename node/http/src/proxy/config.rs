@@ -34,8 +34,8 @@ use super::{passthrough, persistence, routes, stick_table};
 /// KiB with TLS. Without this limit HAProxy allocates memory for as many descriptors as the system
 /// allows, which may be a billion.
 const MAX_FILE_DESCRIPTORS: u32 = 65_536;
-/// The stick table for a client rate limit. It tracks as many clients as the data path, and each
-/// takes about 100 bytes.
+/// The stick table that limits the rate of each client. It holds as many clients as the data path's
+/// rate limiter, at about 100 bytes per entry.
 const RATE_LIMIT_STICK_TABLE: &str = "stick-table type ipv6 size 65536 expire 10s store gpc0,gpc0_rate(1s)";
 /// HTTP/2 flow control window in bytes. HAProxy's default of 64 KiB limits an upload to 1.3 MB/s at
 /// a round-trip time of 50 ms.
@@ -45,8 +45,9 @@ const H2_WINDOW_BYTES: u32 = 1 << 20;
 const MAX_HEADERS: u32 = 256;
 /// How long an old HAProxy process may keep its remaining connections after a reload.
 const HARD_STOP_AFTER: &str = "1h";
-/// The value that replaces [`HARD_STOP_AFTER`] if there are services in mode `tcp`, whose clients
-/// hold connections for days. It is close to the longest time that HAProxy accepts.
+/// HAProxy's `hard-stop-after` time if any service is in mode `tcp`. It replaces
+/// [`HARD_STOP_AFTER`], because TCP clients hold connections for days. The value is close to the
+/// maximum that HAProxy accepts.
 const HARD_STOP_AFTER_WITH_TCP: &str = "24d";
 /// Time limit in ms for one connection attempt to a backend.
 pub(super) const CONNECT_TIMEOUT_MS: u32 = 5000;
@@ -54,7 +55,8 @@ pub(super) const CONNECT_TIMEOUT_MS: u32 = 5000;
 /// Maximum length in bytes of the host, the path and the user agent in the access log. The limit
 /// keeps a line with escaped characters below the 8192 bytes at which HAProxy truncates it.
 const MAX_LOG_FIELD_BYTES: usize = 1024;
-/// The format of an access log line. The variables that hold client text are already JSON-escaped.
+/// HAProxy's `log-format` for the JSON access log. The `txn.log_*` variables that contain text from
+/// the client are already JSON-escaped.
 const ACCESS_LOG_FORMAT: &str = r#"{"at_unix_ms":%Ts%ms,"service":"%[var(txn.log_service)]","server":"%s","client":"%ci","client_port":%cp,"method":"%HM","host":"%[var(txn.log_host)]","path":"%[var(txn.log_path)]","version":"HTTP/%[var(txn.log_version)]","status":%ST,"bytes":%B,"queue_ms":%Tw,"connect_ms":%Tc,"response_ms":%Tr,"total_ms":%Ta,"end":"%ts","user_agent":"%[var(txn.log_agent)]"}"#;
 
 /// The Lua script that implements the `lua.*` actions.
@@ -87,8 +89,9 @@ pub struct ListenerPaths {
     /// Path of the listener's map of server names ([`passthrough::render_passthrough_map`]), if it
     /// has TLS passthrough.
     pub passthrough_map: Option<String>,
-    /// The internal socket from the SNI frontend to the HTTP frontend: its `bind` argument and its
-    /// `server` address.
+    /// The internal socket through which the SNI frontend passes connections to the HTTP frontend.
+    /// The first string is the argument of `bind`, and the second is the address for the `server`
+    /// line.
     pub sni_to_http_socket: Option<(String, String)>,
     /// Additional TLS arguments of `bind`.
     pub tls_options: String,
@@ -126,14 +129,15 @@ pub fn render(
     }
     headers::render_header_case_adjustments(&mut out, model);
     if let Some(control) = &locations.runtime_api_socket {
-        // The daemon keeps one connection open to a replaced process until that process exits.
+        // Set a long `stats timeout`. After a reload, the daemon keeps one runtime API connection
+        // to the old HAProxy process until that process exits.
         let _ = writeln!(out, "  stats socket {control} level admin\n  stats timeout {hard_stop_after}");
     }
     // A client has 10 s to send the request headers. The tunnel timeout applies to WebSockets. A
     // failed connection attempt is retried on another server. A request without a response is
-    // retried only if its method is safe (RFC 9110 §9.2.1; see `render_backend`). A replaced
-    // process answers one more request on an idle connection before closing it, because not every
-    // client retries.
+    // retried only if its method is safe (RFC 9110 §9.2.1; see `render_backend`). After a reload,
+    // the old HAProxy process answers one more request on an idle connection before closing it,
+    // because not every client retries.
     let _ = write!(
         out,
         "defaults\n  mode http\n  timeout http-request 10s\n  timeout http-keep-alive 60s\n  timeout client {DEFAULT_CLIENT_TIMEOUT_MS}ms\n  \
@@ -256,8 +260,8 @@ fn render_client_policy(out: &mut String, pool: &Pool, table: Option<&String>) {
         let _ = writeln!(out, "  {rule} {forbidden} if {}", denied_client_condition(pool, table));
     }
     if let Some(rate) = pool.client_policy.rate_limit {
-        // Only accepted requests count, so a client that exceeds the limit is still served at the
-        // allowed rate.
+        // Only accepted requests count towards the rate limit. A client that exceeds the limit is
+        // therefore still served at the allowed rate.
         let _ = write!(
             out,
             "  {RATE_LIMIT_STICK_TABLE}\n  \
@@ -321,8 +325,8 @@ fn render_backend(
              http-request set-var(txn.log_agent) req.hdr(user-agent),bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)"
         );
     }
-    // Apply either all custom HAProxy lines of a service or none, because they depend on each other
-    // and may be access rules.
+    // If one custom HAProxy line of a service is invalid, use none of them. The lines depend on
+    // each other and may be access rules.
     let custom_lines: Result<Vec<String>, String> =
         custom_lines::translate_custom_lines(&http.haproxy).into_iter().collect();
     let suspension =
@@ -353,9 +357,9 @@ fn render_backend(
     render_client_policy(out, pool, locations.client_acl_map.as_ref());
     access::render_auth_rules(out, pool);
     if let Some(limit) = http.max_body_bytes {
-        // For a chunked body, `req.body_size` covers only the data that arrived with the headers.
-        // In HTTP/2 a response before the end of the body resets the stream, and curl then hides
-        // the response, so the proxy waits briefly for the body.
+        // Reject oversized request bodies. With chunked encoding, `req.body_size` counts only the
+        // data that arrived with the headers. For HTTP/2, wait briefly for the body first: an early
+        // response resets the stream, and curl then does not show the response.
         let _ = write!(
             out,
             "  http-request wait-for-body time 1s if {{ req.body_size gt {limit} }} {{ req.ver -m beg 2 }}\n  \
@@ -379,8 +383,8 @@ fn render_backend(
     servers::render(out, pool, locations, servers);
 }
 
-/// Returns the raw HTTP response for a service without backends: either the page, or a redirect if
-/// `text` is a URL.
+/// Returns the raw HTTP response that clients get while a service has no available backend. It is a
+/// redirect if `text` is a URL, and otherwise a 503 page with `text` as its body.
 pub fn sorry_page_response(text: &str) -> String {
     if is_url(text) {
         return format!(
@@ -430,8 +434,8 @@ mod tests {
     fn model_with_injected_text(text: &str) -> HaproxyConfigModel {
         let server: SocketAddr = ([192, 0, 2, 1], 80).into();
         let header = ((text.to_owned(), text.to_owned()), RouteTarget::Pool(text.to_owned()));
-        // Use a header name without hyphens, because hyphens would generate extra rules for the
-        // spellings with underscores.
+        // Remove the hyphens from the header name. A name with hyphens would produce extra HAProxy
+        // rules for its variants with underscores.
         let header_line = format!("{}: {text}", text.replace('-', ""));
         let routes = BTreeMap::from([
             (
@@ -505,7 +509,8 @@ mod tests {
         for text in INJECTION_STRINGS {
             let config =
                 render(&model_with_injected_text(text), &locations, &servers_with_injected_text(text));
-            // A URL path that contains # produces different rules.
+            // A URL path that contains `#` produces different HAProxy rules, so the harmless text
+            // for the comparison must contain `#` too.
             let plain = if text.contains('#') { "a#" } else { "a" };
             let harmless =
                 render(&model_with_injected_text(plain), &locations, &servers_with_injected_text(plain));

@@ -75,8 +75,8 @@ pub struct BufferedRequestBody {
     large_request_permit: LargeRequestPermit,
 }
 
-/// A permit that keeps other large requests of the same user role waiting. Hold it until the API
-/// call has finished.
+/// A semaphore permit for one large API request. Other large requests from users with the same role
+/// wait for this permit, so hold it until the API call has finished.
 #[must_use]
 pub struct LargeRequestPermit(Option<OwnedSemaphorePermit>);
 
@@ -88,8 +88,8 @@ impl Drop for LargeRequestPermit {
     }
 }
 
-/// The threads that parse and run large API requests. Parsing has its own thread, because it can
-/// take a second, during which the call of a user with another role could time out.
+/// The threads that parse and run large API requests. Parsing can take a second, so it has its own
+/// thread. On a shared thread, parsing could make another role's API call time out.
 pub struct LargeRequestThreads {
     parser_thread: RequestThread,
     call_thread: RequestThread,
@@ -109,8 +109,8 @@ impl LargeRequestThreads {
     }
 }
 
-/// The admission control state of one node, which limits concurrent large API requests on all of
-/// its listeners.
+/// Limits the number of large API requests that a node handles at the same time. All listeners of
+/// the node share the limit.
 pub struct AdmissionControl {
     node_name: String,
     viewer_upload_semaphore: Arc<Semaphore>,
@@ -185,8 +185,8 @@ impl AdmissionControl {
         if slot.0.is_none() {
             return Ok((parse(bytes)?, slot));
         }
-        // Move the large-request permit to the parser thread, because parsing continues even if the
-        // client disconnects.
+        // The parser thread keeps parsing even if the client disconnects. It must therefore hold
+        // the permit that makes other large requests wait.
         let parsed = self.large_request_threads.parser_thread.run(async move {
             let parsed = parse(bytes)?;
             heap::release_free_memory();
@@ -195,7 +195,7 @@ impl AdmissionControl {
         parsed.await?
     }
 
-    /// Runs the API call of a request. If `slot` holds a large-request permit, the call runs on a
+    /// Runs an API call. The call of a large request, which holds a permit in `slot`, runs on a
     /// dedicated thread.
     ///
     /// # Errors

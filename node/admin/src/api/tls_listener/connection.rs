@@ -1,5 +1,5 @@
-//! An admin connection that fails as soon as its client certificate is no longer trusted, or newer
-//! connections have displaced it.
+//! A TLS connection to the admin API. It fails as soon as its client certificate is no longer
+//! trusted, or when it is evicted to admit newer connections.
 
 use std::io;
 use std::pin::Pin;
@@ -33,8 +33,8 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// ends streams and idle connections too, and no further request is read after it.
 pub struct AdminConnection {
     stream: TlsStream<TcpStream>,
-    /// A future that completes when the client certificate is no longer trusted, or when newer
-    /// connections displace this one. The field is `None` after that.
+    /// Completes when the connection must close, because its client certificate is no longer
+    /// trusted or it was evicted to admit newer connections. The field is `None` after that.
     trust_lost: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 

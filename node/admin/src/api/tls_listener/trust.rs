@@ -108,8 +108,8 @@ impl TlsSettings {
     }
 }
 
-/// Publishes new TLS settings whenever a certificate or key file changes, until `settings` has no
-/// receivers.
+/// Reloads the TLS settings whenever a certificate or key file changes, and sends them to the
+/// `settings` channel. Returns when the channel has no receivers.
 ///
 /// Unusable files leave the previous settings active, because a certificate and its key cannot be
 /// replaced at the same instant.

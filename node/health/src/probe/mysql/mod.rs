@@ -71,7 +71,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
             ("wsrep_ready", "ON"),
         ] {
             let value = status.get(name).map_or("missing", String::as_str);
-            // Also accept a Galera node that is donating its state to another node. It has all the
+            // Also accept a Galera node that is the donor in a state transfer. A donor has all the
             // data, and may be the last node that can serve clients.
             if !value.eq_ignore_ascii_case(healthy) && value != "Donor/Desynced" {
                 return Err(format!("Galera: {name} is {value}, expected {healthy}"));
@@ -220,7 +220,8 @@ impl MysqlClient<'_, '_> {
         let packet = self.session.read_bytes(4 + len).await?.split_off(4);
         self.next_sequence_number = sequence.wrapping_add(1);
         match &packet[..] {
-            // The SQL state after `#` is missing in errors that replace the greeting.
+            // An error packet normally has `#` and an SQLSTATE before its message. Both are missing
+            // if the server sends the error instead of its greeting.
             [ERR_PACKET, low, high, b'#', _, _, _, _, _, message @ ..]
             | [ERR_PACKET, low, high, message @ ..] => {
                 let code = u16::from_le_bytes([*low, *high]);
