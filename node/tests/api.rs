@@ -185,7 +185,7 @@ fn json_api_serves_calls_and_enforces_roles() {
 fn cross_site_requests_are_rejected() {
     let api = ApiFixture::start();
     let drain = r#"{ "service": "web", "backend": "be1", "admin": "draining" }"#;
-    // The drain request, encoded as a gRPC client would send it.
+    // Write a request to drain a backend to a file, in the gRPC wire format.
     std::fs::write(api.tls_dir.path().join("grpc"), b"\0\0\0\0\x0c\x0a\x03web\x12\x03be1\x18\x02").unwrap();
     let grpc = "/komainu.admin.v1.Admin/BackendSetAdmin";
     let json = "/v1/BackendSetAdmin";

@@ -110,7 +110,7 @@ fn swapped_node_file_and_configuration_are_recognised() {
         ),
         (&["run", "-c", "services.toml"], "`komainu apply -f`"),
         (&["check", "-f", "node.toml"], "is a node file, not a cluster configuration"),
-        // The file is rejected before any node is contacted.
+        // `apply` rejects a node's own configuration file before it contacts any node.
         (&["apply", "node.toml"], "is a node file, not a cluster configuration"),
     ] {
         let (code, text) = run_and_capture(dir.path(), args);

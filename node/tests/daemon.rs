@@ -173,7 +173,8 @@ fn stderr_as_string(output: &Output) -> String {
 fn daemon_notifies_systemd_serves_requests_and_shuts_down_cleanly() {
     let fixture = DaemonFixture::new();
     let (mut daemon, notified) = fixture.start_daemon(|_| {});
-    // On a busy machine the node may become leader before it is ready.
+    // Accept the notifications in any order, because on a busy machine the node may become the
+    // leader before it reports that it is ready.
     notified.wait_for_all_notifications(&["READY=1", "STATUS=witness; leader w"]);
     assert!(fixture.get_metrics_page("/healthz").starts_with("HTTP/1.1 200 "));
     wait_until("ready as its own leader", || {
@@ -303,7 +304,7 @@ fn unread_log_drops_lines_without_blocking_the_daemon() {
     fixture.overflow_log_queue();
     fixture.write_file("services.toml", ONE_GROUP_CONFIG_TOML);
     fixture.run_cli_ok(&["apply", "-f", fixture.path_in_temp_dir("services.toml").to_str().unwrap()]);
-    // `status` omits a node's warnings if it cannot collect them in time.
+    // Retry, because `status` omits a node's warnings if it cannot collect them in time.
     wait_until("the warning", || fixture.run_cli_ok(&["status"]).contains("[log_lines_lost]"));
 
     // From here on the log is read again, and it reports how many lines were lost.

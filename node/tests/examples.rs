@@ -36,9 +36,10 @@ fn example_node_files_are_valid() {
         NodeConfig::parse("networks.toml", NETWORKS_EXAMPLE).unwrap().inside_interfaces,
         ["eth1", "eth2"]
     );
-    // The balancer's example spells out the default timing.
+    // The example file for a balancer sets the failover timing explicitly, and the values must
+    // equal the defaults.
     assert_eq!(balancer.failover_timing, witness.failover_timing);
-    // The two examples belong to the same cluster.
+    // The example files for the balancer and the witness must list each other as peers.
     let listen = |config: &NodeConfig| config.cluster.as_ref().unwrap().listen;
     assert!(balancer.peers().iter().any(|peer| peer.id == witness.id && peer.address == listen(&witness)));
     assert!(witness.peers().iter().any(|peer| peer.id == balancer.id && peer.address == listen(&balancer)));

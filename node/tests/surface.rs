@@ -42,8 +42,8 @@ fn golden_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden")
 }
 
-/// Checks that every released line in the golden file `list` is still among the current entries
-/// `is`.
+/// Checks that no released interface has been removed. Every line of the golden file `list` must be
+/// in `is`, the set of current interfaces.
 fn assert_released_entries_kept(list: &str, is: BTreeSet<String>) {
     let path = golden_dir().join("surface").join(list);
     let adds = std::env::var(UPDATE_GOLDEN_ENV_VAR).is_ok_and(|v| v == "add");

@@ -61,7 +61,8 @@ static STDERR_IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
 pub fn start_logging(log: &LogSettings) {
     let variable = std::env::var(FILTER_ENV_VAR).ok();
     let wrong = variable.as_deref().and_then(log_filter_error);
-    // The node file's filter was validated when the file was read.
+    // The log filter from the node's configuration file needs no check here. It was validated when
+    // the file was read.
     let filter = EnvFilter::new(variable.as_ref().filter(|_| wrong.is_none()).unwrap_or(&log.filter));
     let format = std::env::var(FORMAT_ENV_VAR).ok().and_then(|word| word.parse().ok()).unwrap_or(log.format);
     match OutputQueue::start(
@@ -71,8 +72,8 @@ pub fn start_logging(log: &LogSettings) {
         log_dropped_line_count,
     ) {
         Ok(outbox) => _ = LOG_OUTPUT_QUEUE.set(outbox),
-        // If the logging thread cannot start, other threads will fail too, and the daemon then
-        // exits with their error.
+        // Only print the error. If this thread cannot start, other threads will fail to start too,
+        // and their error makes the daemon exit.
         Err(error) => _ = write_stderr(format!("failed to start the logging thread: {error}\n").as_bytes()),
     }
     let registry = tracing_subscriber::registry().with(filter);

@@ -34,7 +34,8 @@ struct MessageCounts {
     /// The number of queued messages that the writer thread has processed.
     processed: AtomicU64,
     dropped: AtomicU64,
-    /// The number of dropped messages that have been reported to `caught_up`.
+    /// The number of dropped messages that the writer thread has already reported through the
+    /// `caught_up` callback.
     reported_drops: AtomicU64,
     queued_bytes: AtomicUsize,
 }
@@ -153,7 +154,8 @@ mod tests {
         for n in 0..10 {
             outbox.push(vec![n]);
         }
-        // Four messages are queued, and the writer thread may have taken a fifth.
+        // The queue holds four messages. It may have accepted a fifth if the writer thread has
+        // already removed one.
         let lost = outbox.total_dropped();
         assert!((5..=6).contains(&lost), "{lost}");
         assert_eq!(outbox.unreported_drops(), lost);

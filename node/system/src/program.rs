@@ -128,8 +128,8 @@ pub async fn run_and_read_stdout(
     Ok(String::from_utf8_lossy(&output_tail).into_owned())
 }
 
-/// Runs `command` until it exits, and returns at least the last `kept` bytes of its standard
-/// output.
+/// Runs `command` until it exits, and returns the end of its standard output. At least the last
+/// `kept` bytes are returned.
 async fn run_to_completion(
     program: &Path,
     mut command: Command,
@@ -169,7 +169,8 @@ async fn run_to_completion(
     let ended = tokio::time::timeout(limit, work).await;
     if children == ChildProcessPolicy::KeepRunning && ended.is_ok() {
         std::mem::forget(group);
-        // Keep reading, because a background child would die of SIGPIPE when it prints.
+        // Keep reading the output pipes. If they were closed, a background child process would die
+        // of SIGPIPE when it writes to them.
         if let Some((stdout, stderr)) = output {
             tokio::spawn(discard_output(stdout));
             tokio::spawn(discard_output(stderr));

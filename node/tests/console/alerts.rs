@@ -19,7 +19,7 @@ fn start_webhook_server() -> (SocketAddr, std::sync::mpsc::Receiver<String>) {
             stream.set_read_timeout(Some(TEST_WAIT_TIMEOUT)).unwrap();
             let mut text = String::new();
             let mut piece = [0; 4096];
-            // The request is complete at the closing brace of its JSON body.
+            // Read until the closing brace of the JSON body, which is the end of the request.
             while !text.ends_with("}") {
                 match stream.read(&mut piece) {
                     Ok(length @ 1..) => text += &String::from_utf8_lossy(&piece[..length]),

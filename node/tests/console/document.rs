@@ -49,8 +49,8 @@ fn editor_detects_concurrent_changes() {
     let now = node.run_cli_ok(&["export"], "");
     assert!(now.contains("alpha") && !now.contains("beta"), "{now}");
 
-    // After the warning, Bob applies his configuration with a confirmation timeout, and Alice rolls
-    // it back.
+    // Bob has been warned, but applies his configuration anyway, with a confirmation timeout. Alice
+    // then rolls it back.
     assert_eq!(apply(&bob, &b_csrf, &late, &of_bob, "10m").status, 303);
     assert!(node.run_cli_ok(&["export"], "").contains("beta"));
     bob.get("/").assert_contains(&["is rolled back in", "Confirm"]);

@@ -35,7 +35,8 @@ fn one_form_creates_group_service_and_backends_and_shows_errors_at_their_fields(
     assert_eq!(no_snat.status, 422);
     assert!(field_errors(&no_snat, "snat").contains("SNAT address"), "{no_snat:?}");
 
-    // The cluster's validation finds these errors. The form has kept the earlier input.
+    // These errors come from validating the cluster configuration. The form still contains the
+    // values that were submitted before.
     let invalid = submit_form(&alice, url, &no_snat, &[("snat", "192.0.2.101"), ("health.rise", "0")]);
     for (field, has_error) in [("snat", true), ("health.rise", true), ("name", false), ("backend", false)] {
         assert_eq!(!field_errors(&invalid, field).is_empty(), has_error, "{field}: {invalid:?}");
@@ -131,7 +132,8 @@ fn settings_are_shown_as_text_and_searchable_and_secrets_stay_hidden() {
     }
     let forms =
         ["/edit/service?service=shop", "/edit/backend?service=shop&backend=app1", "/edit/group?group=web"];
-    // Revision 3 changes keys that contain tokens, so its diff has their values.
+    // Revision 3 changes settings that contain secret tokens, so the diff of that revision contains
+    // the tokens.
     node.run_cli_ok(&["apply", "-f", "-"], &node.run_cli_ok(&["export"], "").replace("TOKEN", "TOKEN2"));
     alice.get("/history/3").assert_contains(&["TOKEN2"]);
     assert!(!carol.get("/?find=token2").body.contains("id=\"v-shop\""));
@@ -194,8 +196,9 @@ fn witness_is_rejected_as_a_new_preferred_node_but_stays_valid_in_a_configuratio
     submit_form(&alice, url, &alice.get(url), &[]).assert_contains(&["does not change the configuration"]);
 }
 
-/// When a service switches to DNS discovery, its former static backends become the first members of
-/// the DNS pool. The test relies on this, because its node is a witness, which resolves no names.
+/// When a service switches to DNS discovery, its static backends become the first backends of the
+/// DNS pool. The test gets its DNS backends this way, because it runs a witness node, which does
+/// not resolve names.
 #[test]
 fn backends_from_dns_are_labelled_and_cannot_be_edited() {
     const BACKEND_QUERY: &str = "service=web&backend=dns-192.0.2.11-8080";
@@ -303,7 +306,8 @@ fn testing_a_health_check_probes_the_backends_entered_in_the_form() {
 #[test]
 fn host_name_of_another_service_is_reported_once_at_its_field() {
     let node = Node::start();
-    // TLS passthrough allows a redirect from a second port without a certificate.
+    // With TLS passthrough, a service can redirect clients from a second port without having a
+    // certificate.
     let blog = "[[service]]\nname = \"blog\"\ngroup = \"web\"\nvip = \"192.0.2.100\"\nport = 443\nmode = \"http\"\n\
                 http = { hosts = [\"blog.example\"], tls_passthrough = true, redirect_from = 81 }\n\
                 backend = [{ name = \"app1\", address = \"192.0.2.11\", port = 443 }]\n";

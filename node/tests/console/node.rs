@@ -69,7 +69,8 @@ impl Node {
     /// Starts a node with extra lines in its node file. `DIR` in them stands for the node's
     /// directory.
     pub fn start_with_config(more: &str) -> Node {
-        // The kernel does not hand out a just-released port again soon.
+        // Find a free port by binding and releasing it. The kernel does not assign a released port
+        // again soon.
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().display();

@@ -30,7 +30,8 @@ fn unauthenticated_and_cross_site_requests_change_nothing() {
     let mut response = String::new();
     plain.read_to_string(&mut response).unwrap();
     assert!(response.contains(&format!("location: https://{}/", node.address)), "{response}");
-    // The encoded form is just over the limit, so the server reads all of it before it responds.
+    // The request body is only slightly over the size limit, so that the server reads all of it
+    // before it responds.
     let long = "x".repeat(5_600);
     assert_eq!(alice.post("/act", "", &[("csrf", &csrf), ("do", &long)]).status, 413);
 

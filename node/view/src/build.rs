@@ -31,8 +31,8 @@ pub fn split_full_version(full: &str) -> (&str, &str) {
     full.split_once('+').unwrap_or((full, ""))
 }
 
-/// Formats a version for display. The build ID is added only if `others`, a list of versions and
-/// build IDs, contains a different build of the same version.
+/// Formats a version for display. The build ID is added only if it is needed to tell builds apart,
+/// because `others` contains a different build of the same version.
 pub fn format_version<'a>(
     version: &'a str,
     build: &str,

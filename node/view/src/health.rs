@@ -69,8 +69,8 @@ pub fn count_failed_backends(state: &State) -> u64 {
 /// Returns the failed backends of a service in a status response.
 pub fn failed_backends(service: &ServiceStatus) -> impl Iterator<Item = &BackendStatus> {
     service.backends.iter().filter(|backend| {
-        // Check the administrative state too, because releases up to 0.4.0 do not set
-        // `down_is_expected`.
+        // Also check that the backend is enabled, because releases up to 0.4.0 do not set
+        // `down_is_expected` for a backend under maintenance.
         let is_enabled = backend.admin == AdminState::Enabled.to_wire();
         backend.health == Health::Down.to_wire() && is_enabled && !backend.down_is_expected
     })

@@ -66,7 +66,7 @@ impl<'a> MessageJson<'a> {
     }
 }
 
-/// Returns a message in the dialect of `--json`.
+/// Wraps a protobuf message so that it serializes in the JSON format of the `--json` option.
 pub fn to_cli_json<M: Name>(message: &M) -> MessageJson<'static> {
     MessageJson {
         message: Cow::Owned(to_dynamic_message(message)),
@@ -80,8 +80,8 @@ pub fn to_cli_json_list<M: Name>(messages: &[M]) -> Vec<MessageJson<'static>> {
     messages.iter().map(to_cli_json).collect()
 }
 
-/// Returns a message in the dialect of the JSON API, which `node show`, `machine` and `report`
-/// print.
+/// Wraps a protobuf message so that it serializes in the format of the JSON API. The commands `node
+/// show`, `machine` and `report` print this format.
 pub fn to_api_json<M: Name>(message: &M) -> MessageJson<'static> {
     MessageJson { dialect: JsonDialect::Api, ..to_cli_json(message) }
 }

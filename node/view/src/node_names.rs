@@ -13,8 +13,8 @@ pub fn node_name(view: &ClusterView, node: NodeId) -> String {
     member.unwrap_or_else(|| format!("node {}", node.0))
 }
 
-/// Returns the name that follows the word "node" in a message. A node that has never sent a
-/// heartbeat has no known name, so its ID is returned.
+/// Returns the node's name for use in a message. The name is unknown until the node has sent a
+/// heartbeat, so the node's ID is returned until then.
 pub fn member_name_or_id(member: &MemberView) -> String {
     let id = member.node.id.0;
     if member.node.name == format!("node {id}") { id.to_string() } else { member.node.name.clone() }

@@ -172,8 +172,8 @@ pub fn count_owner_changes(owners: &[Ownership]) -> u64 {
     merge_ownership_periods(owners).windows(2).filter(is_one).count() as u64
 }
 
-/// Merges consecutive periods with the same owner, and drops periods without an owner that are
-/// shorter than a second.
+/// Simplifies the ownership history of a VIP group. Consecutive periods with the same owner are
+/// merged, and gaps without an owner are dropped if they are shorter than a second.
 fn merge_ownership_periods(owners: &[Ownership]) -> Vec<Ownership> {
     let mut merged: Vec<Ownership> = Vec::new();
     for next in owners {
