@@ -182,13 +182,14 @@ struct AddressSchedule {
     /// Time of the address's next announcement, which is also its key in `Announcer::addresses_by_due_time`.
     next_send_at: BootTime,
     last_sent_at: Option<BootTime>,
-    /// Number of remaining announcements at intervals of [`MIN_ANNOUNCE_INTERVAL`], including the
-    /// next one.
+    /// The number of announcements that remain in the initial burst, including the next one. They
+    /// are sent [`MIN_ANNOUNCE_INTERVAL`] apart.
     fast_sends_left: u8,
     /// Current interval between announcements.
     announce_interval: Duration,
     last_conflict_at: Option<BootTime>,
-    /// Number of extra announcements sent in the current address conflict.
+    /// The number of extra announcements that were sent to defend the address in the current
+    /// address conflict.
     conflict_responses_sent: u8,
 }
 
@@ -249,8 +250,8 @@ impl Announcer {
         self.remove_matching_addresses(|entry, _| entry.vip_group_id == group);
     }
 
-    /// Schedules an extra announcement because another host claimed `address` or received packets
-    /// for it. Returns `false` if the address is not being announced.
+    /// Schedules an extra announcement of `address`, because another host has claimed the address
+    /// or is receiving its traffic. Returns `false` if this node is not announcing the address.
     pub fn announce_again(&mut self, address: IpAddr, now: BootTime) -> bool {
         let Some(entry) = self.schedules_by_address.get_mut(&address) else { return false };
         if entry.last_conflict_at.is_none_or(|last| now.since(last) >= DEFEND_INTERVAL) {
@@ -500,9 +501,11 @@ mod tests {
             announcer.announce_again(test_ipv4(1), time_at_ms(at));
             sent.extend(send_times(&run_schedule_until(&mut announcer, at), AnnouncementKind::ArpRequest));
         }
-        // The address is announced five times in about 5 s, and then every 10 s.
+        // During the conflict, the address is announced five times in about 5 s, and then every 10
+        // s.
         assert!((9..=12).contains(&sent.len()), "{sent:?}");
-        // After the other host has given up, the next conflict is answered immediately again.
+        // Once the conflict has been over for a while, a new conflict triggers an immediate
+        // announcement again.
         run_schedule_until(&mut announcer, 200_000);
         announcer.announce_again(test_ipv4(1), time_at_ms(200_000));
         assert!(

@@ -70,7 +70,8 @@ impl OnesComplementSum {
     /// Folds the sum to 16 bits without inverting it. This is the value that a partial checksum
     /// field holds.
     pub fn fold(self) -> u16 {
-        // Four folds reduce any 64-bit value to 16 bits: 64 → 33 → 18 → 17 → 16.
+        // Add the carries back in four times. That is enough for any 64-bit sum, whose width
+        // shrinks to at most 33, 18, 17 and then 16 bits.
         let mut sum = (self.0 & 0xffff_ffff) + (self.0 >> 32);
         sum = (sum & 0xffff) + (sum >> 16);
         sum = (sum & 0xffff) + (sum >> 16);
@@ -148,8 +149,8 @@ impl ChecksumDelta {
         ChecksumDelta(self.0 + other.0)
     }
 
-    /// Returns the checksum delta for changing a byte range from `old` to `new`. Both must start at
-    /// an even offset. This is meant for headers, not payloads.
+    /// Returns the checksum delta for replacing the bytes `old` with `new`. Both must start at an
+    /// even offset in the checksummed data. Use this for headers, not for payloads.
     pub fn for_bytes(old: &[u8], new: &[u8]) -> ChecksumDelta {
         ChecksumDelta(
             u64::from(!OnesComplementSum::ZERO.add_bytes(old).fold())
@@ -283,7 +284,8 @@ mod tests {
             mut data in proptest::collection::vec(any::<u8>(), 40..200),
             word in any::<u16>(), long in any::<u32>(), wide in any::<u128>(),
         ) {
-            // All-zero data has two valid checksums, and a real packet is never all zero.
+            // Make sure that the data is not all zero. Such data has two valid checksums, but never
+            // occurs in a real packet.
             data[39] |= 1;
             let before = checksum(&data);
             let delta = ChecksumDelta::for_u16(u16::from_be_bytes([data[0], data[1]]), word)

@@ -16,8 +16,8 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Adds `frames` to the drop counter of `reason`. The data path and the engine share one
-    /// counter per reason.
+    /// Adds `frames` to the drop counter of `reason`. Drops by the packet engine and by the I/O
+    /// code around it go into the same counter.
     pub fn add_drops(&mut self, reason: &'static str, frames: u64) {
         match self.drops.iter_mut().find(|(known, _)| *known == reason) {
             Some((_, count)) => *count += frames,

@@ -31,7 +31,8 @@ reasons! {
     NoService = "no_service",
     /// The service has no backend available for the flow.
     NoBackend = "no_backend",
-    /// The flow's backend is dead, and the dead-backend policy drops the packet.
+    /// The flow's backend is down, and the service's `dead_backend` setting says to drop the
+    /// packet.
     DeadBackend = "dead_backend",
     /// A packet to a SNAT address matches no tracked connection.
     NoBinding = "no_binding",
@@ -88,7 +89,7 @@ reasons! {
     IcmpUnmatched = "icmp_unmatched",
     /// An ICMP message to an owned address has a type that is neither answered nor forwarded.
     IcmpUnsupported = "icmp_unsupported",
-    /// A VLAN-tagged frame would have to leave on a different port.
+    /// A frame with a VLAN tag would have to leave on a different interface than it arrived on.
     Vlan = "vlan",
     /// A TCP reset was not sent because the rate limit on resets and ICMP errors was exceeded.
     AnswerRate = "answer_rate",

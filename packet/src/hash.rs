@@ -13,9 +13,9 @@
 
 use std::net::IpAddr;
 
-/// The multiplier for each pair of words: the fractional parts of the square roots of the primes
-/// from 3 to 17 (FIPS 180-4 §5.3.5), all odd. With multiples of a single constant, two positions
-/// could cancel each other out.
+/// One odd multiplier for each pair of 32-bit words in the hash key. The values are the fractional
+/// parts of the square roots of the primes from 3 to 17 (FIPS 180-4 §5.3.5). If they were multiples
+/// of one constant, different parts of the key could cancel each other out.
 const WORD_PAIR_MULTIPLIERS: [u64; 6] = [
     0xbb67_ae85_84ca_a73b,
     0x3c6e_f372_fe94_f82b,
@@ -29,8 +29,8 @@ pub const MAX_KEY_WORDS: usize = 2 * WORD_PAIR_MULTIPLIERS.len();
 /// The multipliers of MurmurHash3's 64-bit finalizer (Austin Appleby, public domain).
 const FINALIZER_MULTIPLIERS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53];
 
-/// A flow's SNAT hash increases by this value from one backend ID to the next. It is 2^32 divided
-/// by the golden ratio.
+/// The backend ID is multiplied by this constant and added to the hash that selects a flow's SNAT
+/// address and port. It is 2^32 divided by the golden ratio.
 const SNAT_HASH_STEP_PER_BACKEND: u32 = 0x9e37_79b1;
 
 /// Hashes a flow's 5-tuple: client address and port, VIP and port, and IANA protocol number.
@@ -160,8 +160,8 @@ mod tests {
 
     #[test]
     fn similar_flows_are_spread_evenly() {
-        // With 1021 cells the statistic has mean 1020 and standard deviation √2040 ≈ 45. The keys
-        // are fixed, so the test is deterministic.
+        // With 1021 buckets, the chi-square statistic has the mean 1020 and the standard deviation
+        // √2040 ≈ 45. The keys are fixed, so the test is deterministic.
         const BUCKET_COUNT: usize = 1021;
         let limit = 1020.0 + 5.0 * 45.2;
         let mut by_port = vec![0; BUCKET_COUNT];

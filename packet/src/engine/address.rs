@@ -6,9 +6,9 @@ use crate::port::Port;
 use crate::wire::ethernet::Mac;
 
 /// Maximum number of address conflicts queued for
-/// [`Engine::poll_conflict`](super::Engine::poll_conflict). Each address is queued at most once, so
-/// the queue needs only one place per VIP. A conflict that does not fit is dropped, and is detected
-/// again when the other host repeats its claim.
+/// [`Engine::poll_conflict`](super::Engine::poll_conflict). The queue holds at most one conflict
+/// per VIP. If the queue is full, a conflict is dropped, and is detected again when the other host
+/// repeats its claim.
 pub const MAX_QUEUED_CONFLICTS: usize = 64;
 
 /// An address conflict: another host claims an address that this node holds the lease for.

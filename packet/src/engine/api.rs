@@ -106,8 +106,8 @@ impl Engine {
         self.pipeline.ports.get(port)
     }
 
-    /// Returns the addresses that the active forwarding plan requires this node to answer for and
-    /// announce, with their ports.
+    /// Returns the addresses for which this node must answer ARP or neighbour discovery and send
+    /// announcements, each with its interface. The addresses come from the active forwarding plan.
     pub fn owned_addresses(&self) -> Vec<OwnedAddress> {
         let owned = self.forwarding_tables.vip_group_addresses().map(|(address, owned)| OwnedAddress {
             vip_group_id: owned.group_id,
@@ -191,8 +191,8 @@ impl Engine {
         flows.persistence.set_time(now);
         flows.persistence.expire(MAX_EXPIRY_STEPS_PER_TICK);
         let (tables, leases) = (&self.forwarding_tables, &self.leases);
-        // A flow whose service is no longer in the forwarding plan has no VIP group, and therefore
-        // no owner.
+        // If a flow's service has been removed, the flow belongs to no VIP group, so no node owns
+        // it.
         let owns = |states: &StateRegistry, service| {
             states.service_vip_group(tables, service).map(|group| leases.get(group).may_forward(now))
         };
@@ -260,23 +260,23 @@ impl Engine {
         self.pipeline.flows.ebpf_flow_cache = Some(cache);
     }
 
-    /// Returns the state number of the service at `index` in the active forwarding tables. A state
-    /// number is an index into the engine's array of per-service runtime state. It stays the same
-    /// while the service is configured, and is reused only after the service and all its flows have
-    /// been removed.
+    /// Maps a service's `index` in the active forwarding tables to a stable index into the engine's
+    /// array of per-service runtime state. The stable index does not change while the service is
+    /// configured. It is reused only after the service and all its flows have been removed.
     pub fn service_state_index(&self, index: u16) -> u32 {
         self.pipeline.flows.service_and_backend_states.service_state_index(index)
     }
 
-    /// Returns a backend's index in the engine's array of per-backend runtime state (its state
-    /// number). As with [`Engine::service_state_index`], the index is reused only after the backend
-    /// and all its flows have been removed.
+    /// Returns a backend's stable index into the engine's array of per-backend runtime state. As
+    /// with [`Engine::service_state_index`], the index is reused only after the backend and all its
+    /// flows have been removed.
     pub fn backend_state_index(&self, service: u16, backend: u16) -> u32 {
         self.pipeline.flows.service_and_backend_states.backend_state_index(service, backend)
     }
 
-    /// Returns the generation counter of the backend state at index `number`. The counter changes
-    /// when that index is reused for another backend, and is never 0 while the index is in use.
+    /// Returns the generation counter for the backend index `number`, which lets callers detect a
+    /// stale index. The counter changes when the index is reused for another backend, and is never
+    /// 0 while the index is in use.
     pub fn backend_state_generation(&self, number: u32) -> u32 {
         self.pipeline.flows.service_and_backend_states.backend(number).reuse_generation
     }
@@ -314,8 +314,8 @@ impl Engine {
     }
 
     /// Returns [`Engine::counters`] plus the traffic that the eBPF program forwarded. The callback
-    /// `passed` returns that traffic for one backend, given the index of the backend's runtime
-    /// state.
+    /// `passed` takes a backend's index and returns the eBPF program's traffic counters for that
+    /// backend.
     pub fn counters_with_offloaded(
         &self,
         now: BootTime,
@@ -339,8 +339,8 @@ impl Engine {
         self.flow_event_applier(now).apply(event, now);
     }
 
-    /// Returns how many more flows the eBPF program may create. Flows that it has already created,
-    /// but not yet reported through [`Engine::apply_flow_event`], have not been subtracted.
+    /// Returns how many more flows the eBPF program may create. A new flow counts against this
+    /// quota only once it has been reported through [`Engine::apply_flow_event`].
     pub fn remaining_new_flow_quota(&mut self, now: BootTime) -> u64 {
         self.flow_event_applier(now).new_flow_allowance(now)
     }
@@ -363,16 +363,16 @@ impl Engine {
         self.pipeline.flows.outbox = Some(outbox);
     }
 
-    /// Exports the flows and persistence entries of `groups` that other nodes need. Appends them to
-    /// `into`, scanning a bounded part of the tables from position `from`. Returns the position to
-    /// continue at, or `None` at the end.
+    /// Exports one batch of flows and persistence entries for synchronisation to other nodes. The
+    /// scan starts at table position `from`, and appends the entries of the VIP groups `groups` to
+    /// `into`. Returns the position of the next batch, or `None` at the end.
     pub fn export_flows(&self, groups: &[u32], from: usize, into: &mut Vec<FlowRecord>) -> Option<usize> {
         flow_sync::export_flows(&self.pipeline.flows, &self.forwarding_tables, groups, from, into)
     }
 
-    /// Applies flow updates from another node. `current_round` identifies the synchronisation round
-    /// and must not be 0. In groups that this node holds a lease for, its own flows take
-    /// precedence.
+    /// Applies flow updates from another node. `current_round` is the non-zero number of the
+    /// synchronisation round. If this node holds the lease of a VIP group, its own flows in that
+    /// group take precedence over the updates.
     pub fn adopt_flow_updates(
         &mut self,
         updates: &[FlowUpdate],

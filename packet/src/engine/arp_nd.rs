@@ -95,9 +95,9 @@ impl NeighbourResponder {
                 let message = bytes::clamped_slice(frame, ip.l4_offset, ip.end_offset);
                 let owned =
                     cx.forwarding_tables.address_roles(IpAddr::from(bytes::read_array::<16>(message, 8)));
-                // This node does not hold the lease, so another node answers for the address. The
-                // kernel needs that node's neighbour advertisement to send the host's own packets
-                // to the address.
+                // Pass a neighbour advertisement to the kernel if another node holds the address's
+                // lease. The kernel needs the advertisement to send this host's own packets to that
+                // address.
                 let is_advertisement = message.first() == Some(&icmpv6::TYPE_NEIGHBOR_ADVERTISEMENT);
                 let ours = owned
                     .is_some_and(|o| !is_advertisement || cx.require_arp_reply_lease(o.group_id).is_ok());

@@ -7,23 +7,24 @@ use std::time::Duration;
 use crate::hash_map::FastHasher;
 use crate::time::BootTime;
 
-/// Number of clients in one hash bucket. A new client replaces the client that has used the least
-/// of its allowance recently.
+/// Number of clients in one bucket of the rate limiter's hash table. In a full bucket, a new client
+/// replaces the client that is furthest from its rate limit.
 const CLIENTS_PER_HASH_BUCKET: usize = 4;
 const CLIENT_HASH_BUCKET_COUNT: usize = 1 << 14;
 /// Maximum number of clients whose rate is tracked at the same time.
 #[cfg(test)]
 const MAX_RATE_LIMITED_CLIENTS: usize = CLIENTS_PER_HASH_BUCKET * CLIENT_HASH_BUCKET_COUNT;
 
-/// Determines the burst size of the per-client rate limit. An idle client may open this period's
-/// worth of connections at once.
+/// The burst size of the per-client rate limit, as a duration. An idle client may open as many
+/// connections at once as the limit allows in this time.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ClientConnectionAllowance {
     client_network: u128,
     service: u32,
-    /// The time at which the client's full allowance of new connections is available again.
+    /// The time at which the client's rate limit has fully recovered, so that it may open a full
+    /// burst of connections again.
     replenished_at: BootTime,
 }
 
@@ -36,8 +37,8 @@ pub(super) struct ClientRates {
 }
 
 impl ClientRates {
-    /// Counts one new connection from `client` to a service, which `service` identifies by the
-    /// index of its runtime state. Returns `false` if the client would exceed `per_second`.
+    /// Counts a new connection from `client` against the rate limit of the service with the index
+    /// `service`. Returns `false` if the client would exceed `per_second` connections per second.
     pub(super) fn try_admit(&mut self, service: u32, client: IpAddr, per_second: u32, now: BootTime) -> bool {
         if self.buckets.is_empty() {
             self.buckets = vec![

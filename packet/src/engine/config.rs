@@ -28,6 +28,7 @@ pub const MAX_FLOWS: usize = 1 << 26;
 /// Default capacity of the flow table: about one million flows, or 130 MB when full.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 20;
 
-/// Default limit on new flows per second. The engine needs about one CPU to record the eBPF
-/// program's new flows at this rate, so a flood cannot use more than one CPU for that work.
+/// Default limit on new flows per second. Recording the flows that the eBPF program creates takes
+/// about one CPU at this rate. The limit therefore keeps a flood from using more CPU time for that
+/// work.
 pub const DEFAULT_NEW_FLOWS_PER_SECOND: u32 = 500_000;

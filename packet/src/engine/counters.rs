@@ -49,7 +49,8 @@ events! {
     /// A frame was queued until the MAC address of its next hop is resolved. The frame also
     /// increments another counter.
     AwaitedNeighbour = "awaited_neighbour",
-    /// An unconfirmed, closed or long-idle flow was evicted from the flow table to free capacity.
+    /// A flow was evicted from the flow table to free capacity. The flow was closed, idle for a
+    /// long time, or not yet confirmed by further traffic such as a completed handshake.
     FlowEvicted = "flow_evicted",
     /// A frame was forwarded although its flow could not be tracked. The frame is also counted as
     /// forwarded.
@@ -62,8 +63,8 @@ events! {
 }
 
 impl Event {
-    /// Each frame increments exactly one drop or event counter. The events listed here are
-    /// exceptions, which are counted on top of that.
+    /// The events that are counted in addition to a frame's main counter. Apart from these events,
+    /// each frame increments exactly one drop or event counter.
     pub const NON_EXCLUSIVE_EVENTS: &'static [Event] = &[
         Event::IcmpErrorSent,
         Event::AwaitedNeighbour,

@@ -26,7 +26,8 @@ pub(crate) struct OuterHeaders {
     pub(crate) encapsulation: Encapsulation,
     /// Tunnel source (this machine) and destination (the backend).
     pub(crate) tunnel_endpoints: (IpAddr, IpAddr),
-    /// MAC addresses of the next hop (zero if unresolved) and of the egress port.
+    /// The destination and source MAC addresses. The destination is the next hop, or zero if that
+    /// is unresolved. The source is the egress interface.
     pub(crate) macs: (Mac, Mac),
 }
 

@@ -10,10 +10,11 @@ pub trait FlowCache: Send {
     /// created the flow.
     fn insert_flow(&mut self, flow: &Flow, hash: u32);
 
-    /// Updates the eBPF program's copy of a flow that entered or left the steady state, in which
-    /// ordinary packets cause no state change ([`Flow::is_in_steady_state`]). If the eBPF program
-    /// tracks the flow's TCP state itself, this is called for every state change. The call comes
-    /// before the engine returns its verdict on the packet that caused the change.
+    /// Updates the eBPF program's copy of a flow. The engine calls this when the flow enters or
+    /// leaves the steady state, in which ordinary packets cause no state change
+    /// ([`Flow::is_in_steady_state`]). If the eBPF program tracks the flow's TCP state itself, the
+    /// engine calls this for every state change. The call happens before the packet that caused the
+    /// change is forwarded or dropped.
     fn update_flow(&mut self, flow: &Flow);
 
     /// Returns whether the flow is offloaded, which means that the eBPF program tracks its TCP
@@ -24,8 +25,8 @@ pub trait FlowCache: Send {
     }
 
     /// Reserves a SNAT address and port for a new flow, so that the eBPF program does not assign
-    /// them to another flow. This is called only for the port range that the engine shares with the
-    /// eBPF program.
+    /// them to another flow. This is called only for ports in the range from which both the
+    /// user-space engine and the eBPF program allocate.
     fn reserve_snat_binding(&mut self, _name: &BackendKey) -> SnatReservation {
         SnatReservation::Reserved
     }
@@ -38,8 +39,8 @@ pub trait FlowCache: Send {
         self.insert_flow(flow, hash);
     }
 
-    /// Reports that the engine removed a flow because the eBPF program replaced it with a new flow
-    /// that has the same addresses and ports. The implementation must keep the new flow.
+    /// Called when the user-space engine has removed a flow because the eBPF program created a new
+    /// flow with the same addresses and ports. The implementation must not delete the new flow.
     fn on_flow_replaced(&mut self, flow: &Flow, hash: u32) {
         self.remove_flow(flow, hash);
     }

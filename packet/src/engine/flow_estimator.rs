@@ -18,8 +18,8 @@ const GOLDEN_RATIO_MULTIPLIER: u32 = 0x9e37_79b1;
 /// connection. A flow that is idle for 6 s is not counted.
 const ESTIMATION_WINDOW_NS: u64 = 3_000_000_000;
 
-/// HyperLogLog registers that the eBPF program fills by the same rules as the engine. Each register
-/// holds the highest rank of the hashes that map to it.
+/// The HyperLogLog registers with which the eBPF program counts flows, using the same algorithm as
+/// user space. Each register holds the highest rank of the hashes that map to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EstimatorWindows {
     /// Number of the newest window: nanoseconds of `CLOCK_BOOTTIME` divided by 3 s.

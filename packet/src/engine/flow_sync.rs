@@ -39,9 +39,9 @@ use crate::time::BootTime;
 /// microseconds.
 pub const MAX_FLOW_SLOTS_PER_SCAN: usize = 1000;
 
-/// A full synchronisation scans the flow table and then the persistence table with one cursor.
-/// Cursor values from this one upwards refer to the persistence table. Persistence entries are sent
-/// last, so that they override those that the receiver has derived from the flows.
+/// The cursor value at which a full synchronisation moves on from the flow table to the source IP
+/// persistence table. Persistence entries are sent last, so that they override the entries that the
+/// receiving node has derived from the flows.
 const PERSISTENCE_TABLE_SCAN_START: usize = MAX_FLOWS;
 
 enum FlowImportResult {
@@ -126,7 +126,7 @@ impl SyncedFlowImporter<'_> {
     ) -> Option<usize> {
         let to = from + MAX_FLOW_SLOTS_PER_SCAN;
         let stale = self.flows.flow_table.iter_slot_range(from, to).filter(|(_, flow)| {
-            // This node's own closed flows are left to expire normally.
+            // Do not remove closed flows that this node tracked itself. They expire normally.
             flow.received_in_sync_round() != current_round
                 && !(flow.received_in_sync_round() == 0 && flow.state() == State::Closed)
                 && flow_vip_group(self.flows, self.forwarding_tables, flow)
@@ -207,16 +207,17 @@ impl SyncedFlowImporter<'_> {
                 return FlowImportResult::Applied;
             }
             if all_active && known.received_in_sync_round() == 0 && known.is_confirmed_by_traffic() {
-                // This node has forwarded packets of the flow itself, so it keeps its own record
-                // and ignores the peer's.
+                // This node has forwarded packets of the flow itself, so it keeps its own flow
+                // table entry and ignores the peer's update.
                 return if known.has_same_route(&new) {
                     FlowImportResult::Applied
                 } else {
                     FlowImportResult::Rejected
                 };
             }
-            // Both nodes forward during a switchover, so this node may have seen only the flow's
-            // first packet. The peer's more complete record may then replace the local one.
+            // During a switchover, both the old and the new owner forward, so this node may have
+            // seen only the flow's first packet. In that case, the peer's more complete entry may
+            // replace the local one.
             let is_unconfirmed_copy = !flows.flow_table.get(id).is_confirmed_by_traffic()
                 && flows.flow_table.get(id).has_same_route(&new);
             if is_sole_owner && !is_unconfirmed_copy {
@@ -266,8 +267,8 @@ impl SyncedFlowImporter<'_> {
         flows.register_flow(inserted.flow_id);
         flows.hold_persistence_entry(inserted.flow_id, !is_sole_owner);
         if is_sole_owner {
-            // Send the flow to this node's standbys now, because they may already have finished
-            // their full synchronisation and would otherwise miss it.
+            // Send the flow on to the standby nodes now. They may already have finished their full
+            // synchronisation, and would otherwise miss the flow.
             flows.flow_table.set_synced(inserted.flow_id, false);
             flows.sync_new_flow(inserted.flow_id, now);
         }
@@ -303,8 +304,8 @@ impl SyncedFlowImporter<'_> {
         let id = active
             .and_then(|b| flows.flow_table.find_by_backend_key(&bound(b.address, b.port)))
             .or_else(|| {
-                // This node's configuration may be newer than the sender's, so also try the
-                // addresses that the backend had before it was changed or removed.
+                // Also try the backend's former addresses, because this node may have a newer
+                // configuration than the sender, in which the backend was changed or removed.
                 let earlier = flows.service_and_backend_states.backend_endpoints(
                     flows.service_and_backend_states.service_state_index(index),
                     binding.backend,
@@ -319,14 +320,14 @@ impl SyncedFlowImporter<'_> {
         FlowImportResult::Applied
     }
 
-    /// Handles a peer's report that a flow has ended. Like the peer, this node keeps a full-NAT TCP
-    /// flow in the closed state while the backend may still be in TIME_WAIT. Both nodes then
-    /// consider the same SNAT ports free, and select the same port for a new connection.
+    /// Handles a peer's report that a flow has ended. A full-NAT TCP flow is kept in the closed
+    /// state while the backend may still be in TIME_WAIT. The peer does the same, so both nodes
+    /// agree on which SNAT ports are free and select the same port for a new connection.
     fn close_adopted_flow(&mut self, id: FlowId, index: u16, now: BootTime) {
         let flow = self.flows.flow_table.get(id);
-        // In an active-active group, another node may probe the client of a dead backend, and the
-        // client's response may arrive at this node. Keep the flow, so that this node can reset the
-        // connection too.
+        // Keep a flow to a dead backend, so that this node can reset the connection too. In an
+        // active-active group, another node may send the client a TCP probe, and the client's
+        // response may arrive at this node.
         let awaits_reset = self.flows.service_and_backend_states.service(flow.service()).is_active_active
             && self
                 .flows
@@ -344,7 +345,8 @@ impl SyncedFlowImporter<'_> {
         for direction in [Direction::ToBackend, Direction::ToClient] {
             self.flows.update_for_packet(id, SegmentKind::Fin, direction, idle, now);
         }
-        // Mark the flow as local, because a flow adopted from another node does not expire.
+        // Mark the closed flow as this node's own so that it expires. Flows received from another
+        // node do not expire.
         self.flows.flow_table.mark_as_locally_owned(id);
     }
 

@@ -41,9 +41,9 @@ pub(crate) struct FlowTracker {
     pub(crate) new_flow_limiter: TokenBucket,
     /// Rate limit on synchronising flows before they are confirmed.
     unconfirmed_sync_limiter: TokenBucket,
-    /// Number of half-open flows (the backend has not responded yet) whose SNAT port is in the
-    /// range shared with the eBPF program. It includes the evicted flows in
-    /// `evicted_half_open_counts`.
+    /// The number of half-open flows (no backend response yet) that use the SNAT port range from
+    /// which the eBPF program also allocates. Evicted flows stay in this count until they would
+    /// have timed out (see `evicted_half_open_counts`).
     pub(crate) half_open_count: u32,
     evicted_half_open_counts: EvictedHalfOpenCounts,
 }
@@ -93,8 +93,8 @@ impl FlowTracker {
         self.service_and_backend_states.idle_timeouts(self.flow_table.get(id), open)
     }
 
-    /// Marks a flow as closed before TCP resets are sent to its client and backend. The engine
-    /// receives all its further packets.
+    /// Marks a flow as closed before TCP resets are sent to its client and backend. From then on,
+    /// user space handles all packets of the flow.
     pub(super) fn begin_reset(&mut self, id: FlowId, now: BootTime) {
         let state_change = self.flow_table.begin_reset(id, now);
         if let Some(cache) = &mut self.ebpf_flow_cache {
@@ -142,8 +142,8 @@ impl FlowTracker {
         self.register_flow_with_origin(id, false);
     }
 
-    /// Like [`Self::register_flow`]. `made` means that the eBPF program created the flow and already
-    /// holds it.
+    /// Adds a new flow to the counters and the eBPF flow cache, like [`Self::register_flow`]. Set
+    /// `made` if the eBPF program created the flow and so already has an entry for it.
     pub(super) fn register_flow_with_origin(&mut self, id: FlowId, made: bool) {
         let flow = self.flow_table.get(id);
         self.service_and_backend_states.add_flow(flow);
@@ -265,8 +265,9 @@ impl FlowTracker {
             let expired = self.flow_table.expire_next_flow(now, budget, seen, leaves, stays);
             match expired? {
                 ExpiryOutcome::Removed(flow) => return Some(flow),
-                // The flow is only presumed closed, so do not notify other nodes. They must keep
-                // the flow for as long as this node does.
+                // The flow counts as closed only because it has been idle since the client's FIN.
+                // Do not notify other nodes, because they must keep the flow for as long as this
+                // node does.
                 ExpiryOutcome::PresumedClosed(id, state_change) => {
                     self.update_cache(id, &state_change);
                     self.update_persistence(id, &state_change);
@@ -347,9 +348,9 @@ impl FlowTracker {
     }
 }
 
-/// Sends a tracked flow to other nodes. They use the flow's backend for the client's source IP
-/// persistence too. If the client persists to a different backend on this node, its persistence
-/// entry is sent as well, to correct that.
+/// Sends a tracked flow to other nodes. They derive the client's source IP persistence entry from
+/// the flow's backend. If this node's persistence entry has a different backend, that entry is sent
+/// as well.
 fn sync_tracked_flow(
     outbox: &mut dyn FlowOutbox,
     states: &StateRegistry,

@@ -45,8 +45,8 @@ pub enum FlowUpdate {
     TrackedUrgent(FlowRecord),
     /// The flow was closed or removed. The key contains the service ID.
     Removed(FlowKey),
-    /// A shorter encoding of `Removed`, for a full-NAT flow whose backend is still in the
-    /// forwarding plan.
+    /// A full-NAT flow was closed or removed. This is a shorter encoding of `Removed`, which can be
+    /// used while the flow's backend is still configured.
     RemovedByBinding(FlowSnatBinding),
 }
 

@@ -20,9 +20,9 @@ use crate::plan::Encapsulation;
 use crate::time::BootTime;
 use crate::wire::{Fragment, IpInfo};
 
-/// Number of hash buckets in the fragment cache, which holds 1024 × 4 packets in 400 kB. Each
-/// packet stays for 3 s, so the cache supports a higher rate of fragmented packets than
-/// load-balanced services normally see.
+/// Number of hash buckets in the fragment cache. The cache takes 400 kB and remembers the route of
+/// 1024 × 4 fragmented packets for 3 s each. That is more fragmented traffic than load-balanced
+/// services normally see.
 pub(super) const FRAGMENT_CACHE_BUCKET_COUNT: usize = 1024;
 
 /// Number of entries per bucket. When a bucket is full, its oldest entry is replaced.

@@ -14,8 +14,9 @@ use crate::tables::Service;
 use crate::wire::ethernet::EtherType;
 use crate::wire::{self, NetworkLayer, ip, proto, tcp};
 
-/// Maximum length of the transmit queue for frames that the engine generates. It exceeds the number
-/// of frames that one receive batch and one round of connection resets can generate together.
+/// Capacity of the transmit queue for generated frames, such as TCP resets. It is large enough for
+/// the frames that one batch of received packets and one batch of connection resets generate
+/// together.
 const MAX_GENERATED_FRAMES: usize = 256;
 
 /// A complete Ethernet frame without offload metadata.

@@ -11,8 +11,8 @@ use crate::flow::{Flow, SYN_SENT_TIMEOUT};
 use crate::time::BootTime;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
-/// Number of one-second buckets in the ring of evicted half-open flows. The ring must span more
-/// than [`crate::flow::SYN_SENT_TIMEOUT`].
+/// Size of the ring buffer that counts evicted half-open flows by their expiry time. Each bucket
+/// covers one second, and the ring must cover more than [`crate::flow::SYN_SENT_TIMEOUT`].
 const EXPIRY_SECOND_BUCKET_COUNT: usize = 32;
 
 /// Counts evicted half-open flows by the second (of `CLOCK_BOOTTIME`) in which they would have
@@ -21,7 +21,7 @@ const EXPIRY_SECOND_BUCKET_COUNT: usize = 32;
 pub(super) struct EvictedHalfOpenCounts {
     /// Ring of flow counts, indexed by the second of the timeout.
     counts_by_expiry: [u32; EXPIRY_SECOND_BUCKET_COUNT],
-    /// The earliest second whose count has not been removed from the ring yet.
+    /// The time, in seconds, of the oldest bucket in the ring buffer that has not been expired yet.
     first_unexpired_second: u64,
 }
 
@@ -53,10 +53,10 @@ impl EvictedHalfOpenCounts {
     }
 }
 
-/// Maximum number of half-open flows whose SNAT port is in the lower range, which the engine shares
-/// with the eBPF program. Each of these flows takes an eBPF map entry, so the limit bounds the
-/// entries that a SYN flood can create. At 100,000 new flows per second, it suffices if backends
-/// respond within 80 ms. Further flows get a port in the upper range.
+/// Maximum number of half-open flows in the lower SNAT port range, from which both user space and
+/// the eBPF program allocate. Further flows get a port in the upper range. Each flow in the lower
+/// range takes an eBPF map entry, so this limits the entries that a SYN flood can create. At
+/// 100,000 new flows per second, the limit is not reached if backends respond within 80 ms.
 pub(crate) const MAX_HALF_OPEN: u32 = 8192;
 
 /// Shortest timeout of a half-open flow. A backend that has not responded by then has dropped the

@@ -97,8 +97,8 @@ impl FlowEventApplier<'_> {
             if self.flows.flow_table.get(id).backend_key() == Some(backend_side) {
                 self.remove_replaced_flow(id);
             } else {
-                // The old and the new flow share a key, so removing the old flow may also delete
-                // the new one from the eBPF flow table.
+                // Removing the old flow may also delete the new flow from the eBPF flow table,
+                // because the two have a lookup key in common.
                 self.flows.remove_flow(id);
                 still_in_cache = false;
             }

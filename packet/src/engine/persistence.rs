@@ -19,8 +19,9 @@ use crate::plan::Protocol;
 use crate::tables::Service;
 use crate::time::BootTime;
 
-/// The flow table's capacity is divided by these numbers to get the limits on unconfirmed and
-/// confirmed persistence entries. The default limits are 131,072 and 262,144.
+/// Divisors that derive the size limits of the persistence table from the flow table's capacity.
+/// The first is for clients without a confirmed flow (by default 131,072 entries), and the second
+/// for clients with one (262,144 entries).
 const FLOWS_PER_PERSISTENCE_ENTRY: [usize; 2] = [8, 4];
 /// The longest delay before an expired persistence entry is removed. It lets one timer event remove
 /// many entries.
@@ -135,8 +136,9 @@ impl PersistenceTable {
         }
     }
 
-    /// Stores the current time for persistence timeouts. The engine sets it once on entry, so that
-    /// the many functions that end a flow need no time parameter.
+    /// Sets the current time, from which persistence timeouts are computed. The caller sets it once
+    /// before it processes flows, so that the many functions that end a flow need no time
+    /// parameter.
     #[inline]
     pub(super) fn set_time(&mut self, now: BootTime) {
         self.now = now;
@@ -153,8 +155,8 @@ impl PersistenceTable {
         slots.iter().flatten().map(|entry| entry.to_sync_record())
     }
 
-    /// Returns the persistence entry of the flow's client as a record, if the entry and the flow
-    /// have different backends.
+    /// Returns the client's persistence entry, encoded for synchronisation to other nodes. Returns
+    /// `None` unless the entry points to a different backend than `flow` uses.
     pub(super) fn sync_record_if_backend_differs(
         &self,
         states: &StateRegistry,

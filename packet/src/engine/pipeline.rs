@@ -224,8 +224,8 @@ impl Pipeline {
             if owned.is_local {
                 return Err(NotForwarded::NotOurs);
             }
-            // If the VIP has a port-range service, do not reject packets to its other ports as
-            // closed, because a configuration change may be about to extend the range.
+            // If the VIP has a service with a port range, silently drop packets to its other ports
+            // instead of rejecting them. A configuration change may be about to extend the range.
             let has_ranges = [Protocol::Tcp, Protocol::Udp]
                 .iter()
                 .any(|protocol| !t.vip_port_ranges(ip.dst, *protocol).is_empty());
@@ -602,8 +602,8 @@ impl Pipeline {
         let number = self.flows.service_and_backend_states.backend_state_index(index, backend);
         let port = service.destination_port_of_response(ip.ports().map_or(0, |(port, _)| port));
         let ends = NewEndpoints { src: Some((service.vip, port)), dst: None };
-        // A response can be translated without a tracked flow. If the flow is tracked anyway,
-        // update its state, so that the engine notices when the connection closes.
+        // Address translation of this response needs no flow table entry. If the flow has an entry
+        // anyway, update its state, so that the end of the connection is noticed.
         let state = self.flows.service_and_backend_states.service_state_index(index);
         let ports =
             ip.ports().filter(|_| self.flows.service_and_backend_states.service(state).tracked_flows > 0);
@@ -632,8 +632,9 @@ impl Pipeline {
         Ok(verdict)
     }
 
-    /// Rewrites a backend's response and forwards it to `client`, in either NAT mode. If that
-    /// fails, the ICMP error to the backend has `router` as its source.
+    /// Translates a backend's response and forwards it to `client`, in mode `nat` or
+    /// `nat-transparent`. If forwarding fails, any ICMP error to the backend is sent from the
+    /// address `router`.
     #[allow(clippy::too_many_arguments)]
     fn forward_response(
         &mut self,
@@ -968,8 +969,8 @@ impl Pipeline {
     }
 }
 
-/// Leaves an ICMP message or a fragment to the kernel, instead of counting it as dropped, if its
-/// destination is a VIP that is assigned to this host (local delivery).
+/// Passes an ICMP message or IP fragment to the kernel if its destination is a VIP that is assigned
+/// to this host. Such a packet is not counted as dropped.
 fn leave_local_delivery_to_host(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
     match stop {
         NotForwarded::Drop(_) if cx.forwarding_tables.is_local_address(ip.dst) => NotForwarded::NotOurs,

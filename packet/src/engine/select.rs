@@ -32,8 +32,8 @@ pub(crate) struct BackendSelection {
 pub(crate) enum FlowTracking {
     /// The flow needs no entry in the flow table.
     NotNeeded,
-    /// Track the flow if there is capacity. Without an entry, later packets reach the same backend
-    /// as long as the Maglev tables do not change.
+    /// Track the flow if the flow table has capacity. If it is not tracked, its later packets still
+    /// reach the same backend as long as the Maglev tables do not change.
     Optional,
     /// Track the flow or drop the packet, because later packets could otherwise reach another
     /// backend.
@@ -44,10 +44,11 @@ pub(crate) enum FlowTracking {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SelectionError {
     Drop(Reason),
-    /// Drop the packet and send a TCP reset to the client, and to the backend with this index if
-    /// the backend is known.
+    /// Drop the packet and send a TCP reset to the client. If a backend index is given, send a
+    /// reset to that backend too.
     Reset(Option<u16>),
-    /// The packet belongs to this tracked connection, whose ends must both be reset.
+    /// The packet belongs to the given tracked connection. Send TCP resets to both its client and
+    /// its backend.
     Teardown(FlowId),
     /// No backend is available. Reject the packet as if the port were closed.
     Reject,
@@ -110,8 +111,8 @@ impl BackendSelector {
                 None => {}
             }
         }
-        // Client filters and rate limits apply only from here on, so tracked connections are not
-        // affected.
+        // Packets of tracked connections never reach this point, so the client access lists and
+        // rate limits below do not affect them.
         let client = key.client.ip();
         if !service.allows_client(client) {
             return Err(Reason::ClientDenied.into());
@@ -254,8 +255,8 @@ fn apply_dead_backend_policy(
     }
 }
 
-/// Moves the flow to the client's `persistent` backend, or else to the current backend of its
-/// Maglev slot.
+/// Selects another backend for a flow. This is the backend from source IP persistence
+/// (`persistent`) if there is one, and otherwise the backend that the current Maglev table selects.
 fn rehash_flow(
     flows: &mut FlowTracker,
     service: &Service,

@@ -104,9 +104,9 @@ impl SnatAllocator {
         // If a SNAT address is also a VIP, the ports of its services cannot be used.
         let serves =
             |c: &BackendKey| tables.find_service(c.snat_address, c.snat_port, service.protocol).is_some();
-        // The eBPF program shares the lower SNAT port range. Once that range has too many half-open
-        // flows, TCP uses only the upper range. UDP may still fall back to the lower range, because
-        // it is normal for a UDP backend never to respond.
+        // Select the SNAT port ranges to try. The eBPF program allocates from the lower range too,
+        // so TCP avoids that range once it has too many half-open flows. UDP may still use it as a
+        // fallback, because it is normal for a UDP backend never to respond.
         let parts: &[SnatPortRange] =
             match (flows.ebpf_flow_cache.is_some() && flows.half_open_count >= MAX_HALF_OPEN, tcp) {
                 (false, _) => &[LOWER_SNAT_PORT_RANGE, UPPER_SNAT_PORT_RANGE],
@@ -164,8 +164,8 @@ impl SnatAllocator {
         Err(Reason::NoSnatPort)
     }
 
-    /// Returns a SNAT address and port for an untracked datagram. No tracked flow uses that
-    /// binding, so any response to it is dropped.
+    /// Returns a SNAT address and port for a UDP datagram that gets no flow table entry. No tracked
+    /// flow uses that address and port, so any response from the backend is dropped.
     pub(crate) fn allocate_untracked(
         &mut self,
         flows: &mut FlowTracker,

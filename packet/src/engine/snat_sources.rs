@@ -31,16 +31,16 @@ pub(crate) struct InterfaceNetworks([Option<Vec<(IpAddr, u8)>>; Port::MAX_INTERF
 pub(crate) struct BackendLocation {
     /// The interface through which the backend is reached.
     egress_port: Port,
-    /// The interface address whose network contains the next hop, as a port and an index into its
-    /// addresses. `None` if no interface is on that network.
+    /// The directly connected network that contains the next hop, given as an interface and an
+    /// index into that interface's addresses. It is `None` if no interface is on such a network.
     network: Option<(Port, usize)>,
 }
 
 /// The usable SNAT addresses for the backends at one network location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnatAddresses {
-    /// The group's list of SNAT addresses, with each address that is unusable for these backends
-    /// replaced by a usable one.
+    /// The VIP group's SNAT addresses, in their original order. Each address that the backends on
+    /// this network cannot reach is replaced by one that they can reach.
     pub(crate) by_snat_list_position: Box<[IpAddr]>,
     /// The usable addresses without duplicates.
     pub(crate) unique_addresses: Box<[IpAddr]>,

@@ -59,8 +59,8 @@ pub(crate) struct BackendState {
     /// Number of SNAT addresses that the backend's flows can use. It starts as all addresses of the
     /// service, and is reduced once the backend's network is known.
     pub(crate) snat_address_count: u16,
-    /// The time at which this backend stopped receiving new flows while other backends still do,
-    /// for example during a drain.
+    /// The time at which this backend stopped receiving new flows, for example because of a drain.
+    /// It is set only while other backends still receive new flows.
     pub(crate) draining_since: Option<BootTime>,
     /// The backend's credit in smooth weighted round robin.
     pub(crate) round_robin_credit: i64,
@@ -96,8 +96,8 @@ impl BackendState {
     }
 }
 
-/// Returns whether two versions of the same service have identical backends, so that the backend
-/// states can be reused.
+/// Returns whether the old and the new configuration of a service have identical backends. If so,
+/// the backends' runtime state can be reused.
 fn have_same_backends(a: &Service, b: &Service) -> bool {
     let identity = |b: &Backend| (b.id, b.address, b.port);
     a.backends.iter().map(identity).eq(b.backends.iter().map(identity))
@@ -184,8 +184,9 @@ impl StateRegistry {
         (of == service).then_some((address, port, state.index_in_service.is_some()))
     }
 
-    /// Returns every current or former address and port of backend `id` that still has flows.
-    /// `service` is the index of the service's runtime state. This scans all backends.
+    /// Returns the addresses and ports that the flows of backend `id` use, including addresses from
+    /// earlier configurations. `service` is the index of the service's runtime state. This scans
+    /// all backends.
     pub(crate) fn backend_endpoints(&self, service: u32, id: u32) -> impl Iterator<Item = (IpAddr, u16)> {
         let matching = self
             .backends
@@ -204,8 +205,8 @@ impl StateRegistry {
         })
     }
 
-    /// Returns the service of a backend, if the backend is dead or removed and its connections must
-    /// be closed ([`Service::closes_idle_connections`]).
+    /// If the backend with the index `number` is down or removed and its connections must be closed
+    /// ([`Service::closes_idle_connections`]), returns the backend's service.
     pub(crate) fn service_needing_teardown<'a>(
         &self,
         tables: &'a ForwardingTables,
@@ -297,8 +298,8 @@ impl StateRegistry {
             before.map(|(service, (number, backends))| (number, (service, backends))).collect();
         self.services.iter_mut().for_each(|s| s.forwarding_table_index = None);
         self.backends.iter_mut().for_each(|b| b.index_in_service = None);
-        // Skip the freed service states. They still contain the identity of their former service,
-        // so the lookup would otherwise match them.
+        // Skip the free elements of the service array. They still contain the identity of a removed
+        // service, so the lookup could match them by mistake.
         let free: HashSet<u32> = self.free_service_state_indexes.iter().copied().collect();
         let numbered = self.services.iter().enumerate().map(|(number, s)| (s.identity, number as u32));
         let known: HashMap<_, u32> = numbered.filter(|(_, number)| !free.contains(number)).collect();
@@ -474,8 +475,8 @@ mod tests {
     use super::*;
     use crate::plan::{BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, Scheduler, ServicePlan};
 
-    /// A list of services as (ID, port, backends), where each backend is (ID, last byte of its
-    /// address).
+    /// A compact description of a test configuration. Each service is a tuple of its ID, port and
+    /// backends. Each backend is a tuple of its ID and the last byte of its address.
     type ServicesWithBackends = Vec<(u32, u16, Vec<(u32, u8)>)>;
 
     fn tables_from_shape(shape: &ServicesWithBackends) -> Option<ForwardingTables> {
@@ -536,15 +537,16 @@ mod tests {
     }
 
     proptest! {
-        /// Backends that stay in the plan keep their state, a state that a flow refers to is not
-        /// reused, and no two backends share a state.
+        /// Checks the indexes of backends across configuration changes. A backend keeps its index
+        /// while it is configured, an index is not reused while a flow refers to it, and no two
+        /// backends have the same index.
         #[test]
         fn state_numbers_are_stable_and_unique_across_plan_changes(shapes in arbitrary_plan_shapes()) {
             let mut states = StateRegistry::default();
             let mut old = ForwardingTables::default();
             let mut last: HashMap<_, u32> = HashMap::new();
-            // The backends that flows refer to: the index of each one's runtime state, and its
-            // identity.
+            // The backends that still have flows. The key is the backend's index, and the value is
+            // its service, ID, address and port.
             let mut held: HashMap<u32, (u32, u32, IpAddr, u16)> = HashMap::new();
             for (shape, holds) in shapes {
                 let Some(new) = tables_from_shape(&shape) else { continue };

@@ -34,8 +34,8 @@ use crate::wire::{DissectedFrame, IpInfo, bytes};
 /// Interval between two runs (steps) of [`Pipeline::close_dead_connections`].
 const TEARDOWN_STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of connections that one call of [`Pipeline::close_dead_connections`] begins to
-/// close, which makes 5,000 per second. One call also repeats the TCP probes of at most this many
-/// connections.
+/// close. This amounts to 5,000 connections per second. The same limit applies to the retries in
+/// one call.
 const MAX_TEARDOWNS_PER_STEP: usize = 25;
 /// Number of flow table slots that one call of [`Pipeline::close_dead_connections`] scans. Scanning
 /// a million flows takes 0.6 s.
@@ -44,20 +44,21 @@ const FLOW_SLOTS_SCANNED_PER_STEP: usize = 8192;
 /// configuration changes is not enough, because this node also inherits such connections when it
 /// takes over a group.
 const DEAD_BACKEND_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of attempts to close a connection in which both the client and the backend are probed.
-/// Later attempts address only the backend.
+/// The number of times that TCP probes are sent to both the client and the backend when a
+/// connection is being closed. Later attempts go only to the backend.
 const CLIENT_AND_BACKEND_CLOSE_ATTEMPTS: u8 = 5;
 /// Interval between attempts to close a connection. Linux answers one invalid segment per
 /// connection every 500 ms (`tcp_invalid_ratelimit`).
 const TEARDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(600);
-/// Combined rate limit, in attempts per second, for closing the connections that are still open
-/// after [`CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`] attempts.
+/// Rate limit on further attempts to close connections that are still open after
+/// [`CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`] attempts. It is given in attempts per second, for all such
+/// connections together.
 const BACKEND_ONLY_CLOSES_PER_SECOND: u32 = 200;
 /// How long the engine repeats its resets to a dead backend in `dsr` and `tunnel` mode, where it
 /// cannot see whether they had any effect. It starts again when the backend recovers.
 const UNCONFIRMED_RESET_RETRY_PERIOD: Duration = Duration::from_secs(60);
-/// Maximum number of connections that are being closed. Beyond it, the engine gives up on the
-/// connection whose next attempt is due first.
+/// Maximum number of connections to dead backends that can be in the process of closing. When it is
+/// exceeded, the connection whose next retry is due first is abandoned.
 const MAX_CONCURRENT_TEARDOWNS: usize = 1 << 16;
 /// Maximum number of TCP segments per second that the engine answers with resets while it closes
 /// connections to dead backends.
@@ -96,7 +97,7 @@ pub(super) struct ConnectionCloser {
     /// Maps each backend whose connections must be closed to its VIP group. The key is the index of
     /// the backend's runtime state.
     dead_backends: BTreeMap<u32, u32>,
-    /// The progress of each connection that is being closed. An element is stale if its `FlowId` no
+    /// The progress of closing each connection, by flow. An entry is stale if its `FlowId` no
     /// longer refers to a flow that is being reset.
     teardowns: BTreeMap<FlowId, Teardown>,
     teardowns_by_due_time: BTreeSet<(BootTime, FlowId)>,
@@ -336,9 +337,9 @@ impl Pipeline {
                 generated.push(cx, &self.ports, &paths.backend, build_probe_header(flags, attempt));
             }
         }
-        // Odd and even attempts send different probes. On overflow, continue with an even number
-        // that is not below `CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`, so that the probes keep
-        // alternating and the client is not probed again.
+        // If the attempt counter overflows, restart it at an even number that is at least
+        // `CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`. Odd and even attempts then keep sending different
+        // probes, and the client is not probed again.
         teardown.attempts = attempt.checked_add(1).unwrap_or(2 * CLIENT_AND_BACKEND_CLOSE_ATTEMPTS);
         teardown.next_attempt_at = if is_two_sided {
             cx.now.plus(TEARDOWN_RETRY_INTERVAL)
@@ -375,8 +376,8 @@ impl Pipeline {
         let segment = bytes::clamped_slice(frame.bytes, ip.l4_offset, ip.end_offset);
         let header = TcpSlice::from_slice(segment).map_err(|_| Reason::DeadBackend)?;
         let seq = header.sequence_number();
-        // A reset or a SYN-ACK in response to a TCP probe says nothing about the old connection's
-        // sequence numbers.
+        // If the segment is a reset or a SYN-ACK that answers this node's TCP probe, its sequence
+        // number does not belong to the connection that is being closed.
         let is_closed = header.rst() || header.syn();
         let has_valid_seq = !(header.syn() || header.rst() && seq <= TCP_PROBE_ACK_NUMBER);
         if let Some(teardown) = self.connection_closer.teardowns.get_mut(&id) {

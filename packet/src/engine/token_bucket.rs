@@ -40,7 +40,8 @@ impl TokenBucket {
         self.nanotokens / NANOTOKENS_PER_TOKEN
     }
 
-    /// Takes one token for an action that was permitted earlier, even if the bucket is now empty.
+    /// Takes one token without checking that one is available. Use this to account for an action
+    /// that was already permitted.
     pub(crate) fn force_take(&mut self, now: BootTime) {
         self.refill(now);
         self.nanotokens = self.nanotokens.saturating_sub(NANOTOKENS_PER_TOKEN);

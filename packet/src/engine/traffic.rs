@@ -19,8 +19,8 @@ pub struct OffloadedTraffic {
     pub flow_estimator: Option<EstimatorWindows>,
 }
 
-/// The engine's own traffic counters for one backend. [`super::state::StateRegistry::counters`]
-/// passes them to its callback.
+/// Counts the traffic that user space has forwarded for one backend.
+/// [`super::state::StateRegistry::counters`] passes this value to its callback.
 pub(crate) struct EngineTraffic<'a> {
     pub(crate) flow_estimator: &'a FlowCountEstimator,
     pub(crate) counters: crate::counters::BackendCounters,

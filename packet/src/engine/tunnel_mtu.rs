@@ -33,7 +33,7 @@ use crate::wire::{IpInfo, QuotedPacket, bytes, ipv4, ipv6, proto};
 /// The MTU of every IPv6 link is at least this large, so IPv6 hosts ignore a smaller path MTU (RFC
 /// 8201 §4).
 const IPV6_MIN_MTU: u32 = 1280;
-/// An IPv4 error with a smaller MTU than this is ignored.
+/// An ICMP "fragmentation needed" error is ignored if it reports an MTU below this value.
 const IPV4_MIN_MTU: u32 = 576;
 /// Lower limit for the path MTU that is recorded for a backend. The limit is needed because a
 /// recorded MTU affects all clients of that backend.
@@ -104,8 +104,8 @@ impl TunnelPaths {
         self.reduced_path_mtus.get(&backend).map_or(link_mtu, |(mtu, _)| link_mtu.min(*mtu))
     }
 
-    /// Returns the size up to which the packet in `frame` can be sent to `to`, in a tunnel if
-    /// `encapsulation` is set.
+    /// Returns the maximum size that the packet in `frame` may have when it is sent to the address
+    /// `to`. If `encapsulation` is set, this is the limit of the tunnel.
     #[inline]
     pub(super) fn max_packet_len(
         &self,
@@ -130,8 +130,9 @@ impl TunnelPaths {
     }
 }
 
-/// Returns the size up to which a tunnel accepts the packet at offset `l3` of `frame`. An accepted
-/// packet that does not fit into `mtu` after encapsulation is fragmented.
+/// Returns the maximum size of the inner packet of a tunnel. The packet starts at offset `l3` of
+/// `frame`. A packet within this limit may still exceed `mtu` after encapsulation, and is then
+/// fragmented.
 fn max_inner_len(frame: &[u8], l3: usize, v6: bool, encapsulation: Encapsulation, mtu: u32) -> usize {
     let fitting = (mtu as usize).saturating_sub(encapsulation.overhead(v6));
     if v6 {
@@ -149,8 +150,8 @@ struct TunnelError {
     backend: IpAddr,
     encapsulation: Encapsulation,
     mtu: u32,
-    /// Offset of the client's packet within the ICMP error's frame. It may lie beyond the end of
-    /// the frame if the router quoted only the outer headers.
+    /// The offset in the frame at which the ICMP error quotes the client's packet. It may lie
+    /// beyond the end of the frame if the router quoted only the tunnel's outer headers.
     inner_offset: usize,
 }
 

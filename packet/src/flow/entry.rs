@@ -20,7 +20,7 @@ pub struct NewFlow {
     pub backend_key: Option<BackendKey>,
     /// Index of the backend in the engine's array of per-backend counters and state.
     pub backend: u32,
-    /// The kind of the first packet that this node has seen of the flow.
+    /// The type of the flow's first packet on this node, such as a TCP SYN or a UDP datagram.
     pub first_segment_kind: SegmentKind,
     /// The service's idle timeout for the flow's protocol.
     pub idle_timeout: Duration,
@@ -60,7 +60,8 @@ pub struct Flow {
     /// Links to the neighbouring entries in the eviction queue.
     pub(super) eviction_prev: u32,
     pub(super) eviction_next: u32,
-    /// The synchronisation round in which another node sent this flow, or 0 for a local flow.
+    /// If this flow was received from another node, the number of the flow synchronisation round in
+    /// which it arrived. It is 0 for this node's own flows.
     pub(super) received_in_sync_round: u32,
     /// Whether this flow has been synchronised to other nodes, and they still consider it open.
     pub(super) is_synced: bool,
@@ -188,8 +189,7 @@ impl Flow {
         self.last_seen.0.saturating_add(u64::from(self.idle_timeout_ms) * 1_000_000)
     }
 
-    /// Returns the time at which the timer wheel must next examine the flow, unless another packet
-    /// arrives.
+    /// Returns when the flow's idle timer must fire next if no further packet arrives.
     pub(super) fn next_expiry_check_ns(&self) -> u64 {
         let deadline_ns = self.expires_at_ns();
         match self.tracking_state.presumed_closed_state() {

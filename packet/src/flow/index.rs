@@ -7,8 +7,8 @@
 //! entries go into a larger array, and each insertion migrates a few cells from the old one.
 //! Rehashing therefore never stalls the packet path.
 
-/// Number of buckets that each insertion moves from the old array during an incremental resize.
-/// Three would be enough to finish the move before the new array has to grow.
+/// During an incremental resize, each insertion moves this many buckets from the old array to the
+/// new one. Three would be enough to finish before the next resize is due.
 const MIGRATION_STEPS_PER_INSERT: usize = 8;
 
 /// Size of a memory page.
@@ -25,7 +25,8 @@ pub(super) struct HashIndex {
 #[derive(Debug)]
 struct HashArrayMigration {
     cells: HashCellArray,
-    /// The position of the next bucket to move to the new array. All buckets before it are empty.
+    /// The index of the next bucket to move during a resize. All earlier buckets of the old array
+    /// are already empty.
     next_cell_to_migrate: usize,
 }
 
@@ -224,8 +225,8 @@ mod tests {
         }
     }
 
-    /// The hash table must grow with its contents. At full size, only ten thousand flows would
-    /// touch all of its pages and make them resident.
+    /// The hash table must start small and grow with its contents. If it started at its maximum
+    /// size, just ten thousand flows would touch all of its memory pages and make them resident.
     #[test]
     fn index_grows_at_half_load_and_finishes_migrating() {
         const INITIAL_ENTRIES: usize = 1000;

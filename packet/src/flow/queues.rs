@@ -4,10 +4,9 @@ use super::entry::{Flow, FlowSlab};
 use super::state::{State, TrackingState};
 use super::wheel::END_OF_LIST;
 
-/// The number of half-open flows is limited to a 16th of the flow table's capacity or to this
-/// value, whichever is larger. That limit bounds the memory that a SYN flood can use. With a table
-/// of 2^20 flows, a handshake has 650 ms to complete at 100,000 SYNs per second, and 130 ms at
-/// 500,000.
+/// The lowest possible limit on half-open flows. The limit is 1/16 of the flow table's capacity if
+/// that is larger, and it bounds the memory that a SYN flood can use. With a table of 2^20 flows, a
+/// handshake has 650 ms to complete at 100,000 SYNs per second, and 130 ms at 500,000.
 const MIN_HALF_OPEN_LIMIT: usize = 1 << 14;
 
 /// FIFO queues of the flows that are not confirmed ([`Flow::is_confirmed_by_traffic`]) and may be evicted.
@@ -43,8 +42,8 @@ impl EvictionQueues {
         self.half_open.len + self.closed.len + self.other_unconfirmed_flows.len
     }
 
-    /// Returns whether a new flow in this state must evict a half-open flow, even if the table is
-    /// not full.
+    /// Returns whether adding a flow in this state would exceed the limit on half-open flows. If
+    /// so, a half-open flow must be evicted, even if the table is not full.
     pub(super) fn exceeds_half_open_limit(&self, tracking_state: TrackingState) -> bool {
         tracking_state.state == State::SynSent && self.half_open.len >= self.max_half_open
     }

@@ -43,9 +43,9 @@ pub const CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// client's SYN from the same SNAT port. The extra 2 seconds cover transit time and late timers.
 pub const TIME_WAIT_TIMEOUT: Duration = Duration::from_secs(62);
 
-/// Idle timeout of a UDP flow after the backend has responded, if the flow is tracked only for NAT.
-/// It equals the timeout of common DNS resolvers, so the response to a second query from the same
-/// port still gets through.
+/// Idle timeout of a UDP flow that is tracked only for NAT, once the backend has responded. It
+/// equals the timeout of common DNS resolvers, so the response to a second query from the same port
+/// is still forwarded.
 pub const UDP_TIMEOUT_AFTER_RESPONSE: Duration = Duration::from_secs(5);
 /// Maximum time for which the engine keeps a flow while it tries to reset both ends.
 pub const MAX_CONNECTION_RESET_DURATION: Duration = Duration::from_secs(15 * 60);

@@ -32,8 +32,8 @@ pub enum ExpiryOutcome {
     PresumedClosed(FlowId, StateChange),
 }
 
-/// Number of entries sampled to find a long-idle flow in a full table. If one flow in ten is idle,
-/// one search in thirty finds none.
+/// Number of flows that are sampled to find an idle flow to evict from a full table. If 10 % of the
+/// flows are idle, about one search in thirty fails.
 const EVICTION_SAMPLE_SIZE: usize = 32;
 /// The distance between the flow table positions that are sampled for eviction: 2^32 divided by the
 /// golden ratio. Any 32 consecutive samples are spread evenly (Knuth, "The Art of Computer
@@ -279,8 +279,8 @@ impl FlowTable {
         self.set_state(id, after, 1, idle.into(), now)
     }
 
-    /// Sets a flow's state for a packet that arrived at `now`. If the state changes, its version
-    /// advances by `versions`.
+    /// Sets a flow's state after a packet that arrived at `now`. If the state changes, `versions`
+    /// is added to the flow's version counter.
     fn set_state(
         &mut self,
         id: FlowId,

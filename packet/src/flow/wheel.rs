@@ -6,9 +6,8 @@
 
 /// A tick lasts 2^28 ns, about 268 ms. Idle timeouts are whole seconds, so this is precise enough.
 const TICK_DURATION_LOG2_NS: u32 = 28;
-/// The number of slots in one revolution of the timer wheel (about 275 s). Flows with longer
-/// timeouts are examined once per revolution, which is 4,000 flows per second for a table of one
-/// million.
+/// The number of slots in the timer wheel, which covers about 275 s. A flow with a longer timeout
+/// is checked once per revolution. For a million such flows, that is 4,000 checks per second.
 const TIMER_WHEEL_SLOT_COUNT: usize = 1024;
 /// Marks the end of a linked list.
 pub(super) const END_OF_LIST: u32 = u32::MAX;
@@ -31,7 +30,7 @@ impl TimerLinks {
 #[derive(Debug)]
 pub(super) struct TimerWheel {
     slot_heads: Box<[u32]>,
-    /// The first tick whose wheel slot has not been emptied yet.
+    /// The next tick to process. The timers of all earlier ticks have been removed from the wheel.
     next_tick_to_expire: u64,
 }
 
@@ -58,13 +57,14 @@ impl TimerWheel {
         (self.next_tick_to_expire + 1) << TICK_DURATION_LOG2_NS
     }
 
-    /// Advances the cursor of an empty wheel to `time_ns`, so that empty slots need not be visited.
+    /// Advances an empty timer wheel directly to `time_ns`, so that it need not step through its
+    /// empty slots.
     pub(super) fn skip_to_time(&mut self, time_ns: u64) {
         self.next_tick_to_expire = self.next_tick_to_expire.max(Self::tick_containing(time_ns));
     }
 
-    /// Starts the timer of a flow that has none, to fire at `deadline_ns`. A deadline beyond one
-    /// revolution of the timer wheel is placed in the last slot of that revolution.
+    /// Schedules a flow's timer to fire at `deadline_ns`. The flow must not have a timer yet. A
+    /// deadline beyond the range of the timer wheel is clamped to the last slot in that range.
     pub(super) fn schedule(&mut self, entries: &mut impl HasTimerLinks, entry: u32, deadline_ns: u64) {
         let tick = Self::tick_containing(deadline_ns)
             .clamp(self.next_tick_to_expire, self.next_tick_to_expire + TIMER_WHEEL_SLOT_COUNT as u64 - 1);

@@ -78,8 +78,9 @@ pub trait PacketDataPath: Send + Sync {
     /// ([`crate::announce::MIN_ANNOUNCE_INTERVAL`]) or the lease does not allow it. Never blocks.
     fn repeat_announcement(&self, _group: u32) {}
 
-    /// Returns whether packets for the group were dropped since the last call because this node has
-    /// no lease. If so, a neighbour has missed the owner's announcements.
+    /// Returns whether this node has dropped packets for the VIP group since the last call because
+    /// it does not hold the lease. Such packets show that their sender has missed the owner's ARP
+    /// or neighbour announcements.
     fn take_misdirected_traffic_flag(&self, _group: u32) -> bool {
         false
     }
@@ -108,8 +109,9 @@ pub trait PacketDataPath: Send + Sync {
         Ok(())
     }
 
-    /// Has `waker` woken whenever a link goes up or down, or the result of
-    /// [`PacketDataPath::check_forwarding_health`] changes. Only the first waker is kept.
+    /// Registers `waker` to be woken when a link goes up or down, or when the result of
+    /// [`PacketDataPath::check_forwarding_health`] changes. Only the first registered waker is
+    /// kept.
     ///
     /// Returns `false` if such a change may happen without a wake-up in the next two seconds. The
     /// caller must then poll.

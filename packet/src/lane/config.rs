@@ -27,8 +27,8 @@ pub struct AfPacketConfig {
     pub max_flows: usize,
     /// The maximum number of new tracked flows per second.
     pub new_flows_per_second: u32,
-    /// The number of slots in each receive ring. It is rounded up to a multiple of 127, or of 508
-    /// on `tc`.
+    /// The number of slots in each receive ring. It is rounded up to whole ring blocks. A block has
+    /// 508 slots with the `tc` data path, and otherwise 127.
     pub ring_slots: usize,
     /// Whether to start even if an interface is missing, and to use the interface once it appears.
     /// This is set for a node that has run before, because the cluster needs that node's vote for
@@ -39,8 +39,8 @@ pub struct AfPacketConfig {
     /// Whether to attach at the tc hook with a `clsact` filter even if the kernel supports tcx
     /// links. Tests use this to cover older kernels.
     pub force_clsact_filter: bool,
-    /// The ports on which the daemon listens with a wildcard address. Packets to these ports on a
-    /// VIP are not delivered to the host by default.
+    /// The ports on which the daemon listens on all addresses. If a VIP is assigned to the host,
+    /// packets to these ports on the VIP are blocked by default.
     pub daemon_listen_ports: Vec<(Protocol, u16)>,
 }
 

@@ -20,7 +20,7 @@ pub struct FlowUpdateReceiver {
     wake_signal: Arc<WakeSignal>,
 }
 
-/// The kinds of flow update that wake the flow synchronisation thread.
+/// Selects which flow updates wake the thread that sends them to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum WakeCondition {
@@ -90,9 +90,9 @@ impl FlowUpdateReceiver {
         self.wake_signal.has_queue_overflowed.swap(false, Ordering::SeqCst)
     }
 
-    /// Requests a single wake-up: [`FlowUpdateReceiver::fd`] becomes readable when the next flow
-    /// update of this kind is queued. Returns `true`, without requesting anything, if such updates
-    /// are already queued.
+    /// Requests a one-time wake-up: [`FlowUpdateReceiver::fd`] becomes readable when an update that
+    /// matches `awaited` is queued. If such an update is already queued, no wake-up is requested
+    /// and `true` is returned.
     pub fn arm_wakeup(&self, awaited: WakeCondition) -> bool {
         self.wake_signal.wake_condition.store(awaited as u8, Ordering::SeqCst);
         let there = match awaited {

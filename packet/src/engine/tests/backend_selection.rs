@@ -470,8 +470,9 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
         moved += u32::from(derived != *snat);
     }
     assert!(moved < 20, "{moved} of 2000 have another port");
-    // Older releases selected a SNAT address without regard to its network. Wherever their choice
-    // is reachable from the backend, this release must select the same address and port.
+    // Check compatibility with older releases, which selected a SNAT address regardless of its
+    // network. If the backend can reach the address that they selected, this release must select
+    // the same address and port.
     let mut same = 0;
     for (port, (out, _, snat)) in &bound {
         let backend = service.backends.iter().find(|b| b.address == bound[port].1).unwrap();

@@ -133,8 +133,8 @@ fn syn_flood_during_a_maglev_table_change_is_synchronised_at_a_limited_rate() {
             .count();
         let bucket = (UNCONFIRMED_FLOW_SYNCS_PER_SECOND / 4) as usize;
         assert_eq!(sent, bucket, "{mode:?}");
-        // The rate limit also bounds the number of these flows on the standby, which keeps them
-        // until the owner reports their expiry.
+        // The rate limit also bounds the number of half-open flows on the standby. The standby
+        // keeps them until the owner reports that they have expired.
         let adopted = full_sync(&owner, &mut standby, 1);
         assert!(adopted.applied as usize <= bucket, "{mode:?}: {adopted:?}");
         owner.advance_seconds(3600);
@@ -242,9 +242,9 @@ fn flow_closure_is_sent_once() {
     assert_eq!(standby.counters().flows, 0);
 }
 
-/// The standby must also reserve the SNAT ports of closed flows. Otherwise, after a failover, it
-/// could assign such a port to an unsynchronised flow for which the old owner had selected a
-/// different port.
+/// The standby must reserve the SNAT ports of closed flows, as the owner does. Otherwise, after a
+/// failover, it could select a different SNAT port than the old owner did for a flow that was not
+/// synchronised yet.
 #[test]
 fn standby_skips_the_same_time_wait_ports_as_the_owner() {
     let (mut owner, outbox, mut standby) =

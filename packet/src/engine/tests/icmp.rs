@@ -93,8 +93,8 @@ fn quoted_endpoints(packet: &[u8], v6: bool, whole: bool) -> (SocketAddr, Socket
     (SocketAddr::new(src, port(l4)), SocketAddr::new(dst, port(l4 + 2)))
 }
 
-/// Returns two quotes of `packet`: one with 8 bytes of layer-4 data (the minimum of RFC 792), and a
-/// complete one.
+/// Returns `packet` in two forms that an ICMP error may quote: truncated after 8 bytes of layer-4
+/// data (the minimum of RFC 792), and complete.
 fn short_and_full_quotes(packet: &[u8], v6: bool) -> [(Vec<u8>, bool); 2] {
     let head = if v6 { 48 } else { 28 };
     [(packet[..head].to_vec(), false), (packet.to_vec(), true)]

@@ -71,7 +71,8 @@ fn full_table_evicts_long_idle_flows() {
     for n in 1..=10 {
         let client = 100 + n;
         let syn = client_request_from_port(Protocol::Tcp, false, client).flags(SYN).build();
-        // Each eviction samples only some flows, so the client may have to retransmit its SYN.
+        // The search for a flow to evict samples only part of the table and may fail, so the client
+        // may have to retransmit its SYN.
         let mut tries = (0..8).map(|_| world.send_frame(&syn));
         let (_, there) = tries
             .find(|o| matches!(o, FrameOutcome::Sent(..)))

@@ -12,7 +12,8 @@ use crate::lane::FlowFilter;
 use crate::plan::*;
 use crate::time::BootTime;
 
-/// The flows and services that the engine has reported to the mock cache.
+/// The contents of the mock eBPF flow cache: the tracked flows, and the services that have tracked
+/// flows.
 #[derive(Debug, Default)]
 struct CacheContents {
     flows: HashMap<FlowKey, (bool, Option<BootTime>)>,
@@ -160,7 +161,8 @@ fn ebpf_counters_are_added_to_engine_counters() {
         (before.active_flows + 1..=before.active_flows + 3).contains(&after.active_flows),
         "{before:?} {after:?}"
     );
-    // Expired time windows do not contribute to the estimated number of flows.
+    // Once the flows have been idle for a few seconds, they no longer count towards the estimated
+    // number of active flows.
     world.advance_seconds(9);
     let later = world.engine.counters_with_offloaded(world.now, |_| Some(passed.clone())).backends[0];
     assert_eq!(later.active_flows, 0);
@@ -186,8 +188,8 @@ fn arbitrary_steps() -> impl Strategy<Value = Vec<TestStep>> {
 }
 
 proptest! {
-    /// After any sequence of steps, the flow cache holds every flow and knows whether it is in a
-    /// steady state, and flow lookups are disabled for services without flows.
+    /// After any sequence of operations, the flow cache must contain every tracked flow with the
+    /// correct steady-state flag. Flow lookups must be disabled for services without flows.
     #[test]
     fn cache_mirrors_the_flow_table(
         steps in arbitrary_steps(),

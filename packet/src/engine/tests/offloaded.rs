@@ -14,8 +14,8 @@ use crate::lane::FlowFilter;
 use crate::plan::*;
 use crate::time::BootTime;
 
-/// The SNAT addresses and ports that the mock eBPF program knows. Each maps to its flow's state and
-/// version, or to `None` if it is reserved and has no flow yet.
+/// The SNAT addresses and ports that are in use in the mock eBPF program. Each maps to the state
+/// and version of its flow, or to `None` if it is only reserved.
 #[derive(Debug, Default)]
 struct CacheContents {
     snat_bindings: HashMap<BackendKey, Option<(u8, u8)>>,
@@ -146,7 +146,8 @@ fn backend_key_for_port(snat_port: u16) -> BackendKey {
     }
 }
 
-/// Returns the flow event that follows `event` when `segment` arrives on the same flow.
+/// Returns the event that the eBPF program would report next for the flow of `event`, after the TCP
+/// segment `segment` has arrived.
 fn next_flow_event(event: &FlowEvent, segment: SegmentKind, direction: Direction) -> FlowEvent {
     let (progress, ..) = advance_two_way_state(event.encoded_flow_state, segment, direction).unwrap();
     let version = if progress == event.encoded_flow_state {
@@ -232,7 +233,8 @@ fn new_offloaded_flow_replaces_a_conflicting_flow() {
     let closed = next_flow_event(&established, SegmentKind::Rst, ToClient);
     fixture.apply_event(&closed);
     fixture.outbox.take();
-    // The new flow has the same keys as the old one.
+    // The eBPF program replaces the closed flow with a new flow that has the same addresses and
+    // ports.
     fixture.apply_event(&FlowEvent {
         is_new_flow: true,
         encoded_flow_state: 0,
@@ -343,8 +345,9 @@ fn syn_flood_uses_upper_ports_and_then_evicts_its_own_flows() {
     assert_eq!(fixture.node.engine.remaining_new_flow_quota(fixture.node.now), u64::from(MAX_HALF_OPEN));
 }
 
-/// With a fixed 30 s timeout, 300 unanswered SYNs per second would use up the eBPF program's whole
-/// quota of half-open connections.
+/// The timeout of half-open connections must shrink as their number grows. With a fixed 30 s
+/// timeout, 300 unanswered SYNs per second would reach the limit on half-open connections in the
+/// eBPF program.
 #[test]
 fn half_open_timeout_shrinks_as_half_open_flows_grow() {
     let mut fixture = new_offload_fixture(100_000);

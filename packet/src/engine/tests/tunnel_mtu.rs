@@ -81,7 +81,8 @@ fn address_bytes(address: IpAddr) -> Vec<u8> {
 fn ipv4_packet_without_df_is_fragmented_before_encapsulation() {
     for kind in ENCAPSULATIONS {
         let mut world = node_with_one_backend(kind, false);
-        // An unfragmented packet, and then a first, a middle and a last fragment.
+        // The values of the IPv4 fragment field stand for an unfragmented packet and for a first, a
+        // middle and a last fragment.
         for field in [0, 0x2000, 0x2000 | 185, 370] {
             let frame = with_ipv4_flags_and_offset(client_frame_with_ip_len(false, 1500), field);
             let sent =
@@ -169,8 +170,8 @@ fn error_about_a_packet_that_was_never_sent_is_ignored() {
     for v6 in IS_V6_CASES {
         let mut world = node_with_one_backend(Encapsulation::Ipip, v6);
         let sent = send_through_tunnel(&mut world, &client_frame_with_ip_len(v6, 1440)).remove(0);
-        // Offsets of the last byte of three addresses: the tunnel's source, the tunnel's
-        // destination, and the VIP.
+        // Forge the quoted packet by changing the last byte of one address. The offsets select the
+        // tunnel's source, the tunnel's destination and the VIP.
         let offsets: [usize; 3] = if v6 { [37, 53, 93] } else { [29, 33, 53] };
         let mut errors = Vec::from(offsets.map(|at| {
             let mut forged = sent.clone();

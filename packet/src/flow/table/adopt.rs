@@ -131,7 +131,8 @@ impl Flow {
         self.has_same_route(new) && self.tracking_state.to_bits() == bits
     }
 
-    /// Returns whether another node's flow has the same backend and SNAT binding as this one.
+    /// Returns whether `new`, a flow from another node, has the same backend and the same SNAT
+    /// address and port as this flow.
     pub(crate) fn has_same_route(&self, new: &NewFlow) -> bool {
         self.backend_state_index == new.backend && self.backend_key() == new.backend_key
     }

@@ -121,8 +121,8 @@ impl Announcements {
         }
     }
 
-    /// Announces a group's addresses again, because a neighbour still sends their traffic to
-    /// another node.
+    /// Repeats the ARP and neighbour announcements of a VIP group, because a host on the network
+    /// still sends the group's traffic to another node.
     pub fn announce_again(&mut self, group: u32, now: BootTime) {
         for (schedule, addresses) in
             self.schedules.iter_mut().zip(self.addresses.get(&group).into_iter().flatten())
@@ -148,10 +148,9 @@ impl Announcements {
         }
     }
 
-    /// Passes the announcements that are due to `send`. An announcement is skipped while its
-    /// group's lease is invalid, but it stays scheduled. Otherwise announcements would not resume
-    /// when the lease is regained in the same epoch, because the daemon does not request them
-    /// again.
+    /// Passes the announcements that are due to `send`. While a group's lease is invalid, its
+    /// announcements are skipped but stay scheduled. They must resume if the lease is regained in
+    /// the same epoch, and the daemon does not request them again in that case.
     pub fn send_due(
         &mut self,
         now: BootTime,
@@ -303,8 +302,8 @@ mod tests {
         b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
         while let Some(next) = b.announcements.next_deadline().filter(|next| *next < time_at_ms(40_000)) {
             b.collect_due_frames(next);
-            // In the first seconds after a failover, a request for an extra announcement has no
-            // effect, because the scheduled ones are frequent enough.
+            // In the first seconds after a failover, announcements are already sent at the minimum
+            // interval. A request for an extra announcement must therefore have no effect.
             if next < time_at_ms(5_000) {
                 b.announcements.announce_again(7, next);
                 assert_eq!(

@@ -11,8 +11,8 @@ use crate::lease::LeaseTable;
 use crate::port::Port;
 use crate::time::BootTime;
 
-/// Maximum number of frames in a batch. Larger batches save little more system call overhead and
-/// occupy their ring slots for longer.
+/// Maximum number of frames in a transmit batch. Larger batches would save few additional system
+/// calls, and their frames would block slots of the receive ring for longer.
 pub const MAX_BATCH_FRAMES: usize = 64;
 
 /// The data path's sockets, indexed by [`Port`]. A socket is `None` while its interface is missing.

@@ -45,7 +45,7 @@ pub enum EngineCommand {
     ListFlows(FlowFilter, usize, Sender<Vec<FlowInfo>>),
     /// Determines which backend a flow would be sent to.
     TraceFlow(FlowKey, Sender<Option<FlowTrace>>),
-    /// Performs a step of flow synchronisation with other nodes.
+    /// Exports, imports or removes one batch of flows for synchronisation with other nodes.
     FlowSync(FlowSyncRequest),
     /// Announces a VIP group's addresses one more time. There is no reply.
     RepeatAnnouncement(u32),
@@ -68,9 +68,11 @@ pub struct EngineThreadShared {
     pub plan_revision: AtomicU64,
     /// The reason why the engine thread cannot forward, if there is one.
     pub forwarding_error: ArcSwapOption<String>,
-    /// Woken after `alive` or `forwarding_error` has changed.
+    /// The waker of the task that monitors the data path's health. It is woken after `alive` or
+    /// `forwarding_error` has changed.
     pub health_change_waker: OnceLock<Waker>,
-    /// The reason why the host's network stack also receives the forwarded frames, if it does.
+    /// Explains why the tc filter that hides forwarded frames from the host's network stack is not
+    /// attached. It is `None` if there is no such problem.
     pub duplicate_filter_error: ArcSwapOption<String>,
     /// Address conflicts: other hosts that have claimed our addresses.
     pub address_conflicts: ConflictLog,

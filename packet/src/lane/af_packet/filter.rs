@@ -28,8 +28,8 @@ pub struct FilterSpec {
     /// The accepted source addresses: backends whose replies to clients are routed through this
     /// node.
     sources: BTreeSet<IpAddr>,
-    /// The backends in `sources`, with the protocols and ports that distinguish their replies from
-    /// their other traffic.
+    /// The address, protocol and ports of each backend in `sources`. They distinguish a backend's
+    /// replies to clients from its other traffic.
     pub(super) backend_replies: BTreeSet<BackendReplyMatch>,
 }
 
@@ -51,8 +51,8 @@ impl FilterSpec {
         let mut filter_spec = FilterSpec { accepts_frames: !plan.groups.is_empty(), ..FilterSpec::default() };
         for group in &plan.groups {
             filter_spec.local_addresses.extend(group.local_addresses());
-            // Leave out a VIP that is only delivered to the host's own network stack, because the
-            // engine needs none of its IP packets.
+            // Leave out a VIP that has local delivery and no load-balanced service. Only the host's
+            // own network stack needs its IP packets.
             let is_needed = |address: &&IpAddr| {
                 !filter_spec.local_addresses.contains(address)
                     || plan.services.iter().any(|s| s.vip == **address)
@@ -155,7 +155,8 @@ impl FilterSpec {
         p.0
     }
 
-    /// Returns the destination and source addresses of one address family.
+    /// Returns the filter's destination addresses and source addresses. `is` selects either the
+    /// IPv4 or the IPv6 addresses.
     fn addresses_in_family(&self, is: fn(&IpAddr) -> bool) -> (Vec<IpAddr>, Vec<IpAddr>) {
         let of = |set: &BTreeSet<IpAddr>| set.iter().copied().filter(is).collect();
         (of(&self.destinations), of(&self.sources))
@@ -249,8 +250,8 @@ impl ClassicBpfBuilder {
         self.ret(value);
     }
 
-    /// Emits `body` for frames with this EtherType, which must already be loaded. Frames that
-    /// `body` does not accept are dropped.
+    /// Emits BPF code that runs `body` only for frames with this EtherType. The frame's EtherType
+    /// must already be in the accumulator. Frames that `body` does not accept are dropped.
     fn emit_ethertype_section(&mut self, ethertype: u32, body: impl FnOnce(&mut ClassicBpfBuilder)) {
         self.emit_conditional_block(libc::BPF_JEQ, ethertype, true, |p| {
             body(p);
@@ -297,8 +298,8 @@ impl ClassicBpfBuilder {
                     for (i, word) in words.chunks_exact(4).enumerate() {
                         let word = u32::from_be_bytes([word[0], word[1], word[2], word[3]]);
                         self.load(LoadWidth::Word, at + 4 * i as u32);
-                        // On a mismatch, skip this address's remaining words and its return
-                        // instruction.
+                        // If this word of the address does not match, skip the comparisons of the
+                        // remaining words and the return instruction.
                         self.skip_unless_equal(word, 2 * (3 - i as u8) + 1);
                     }
                     self.ret(value);

@@ -193,8 +193,9 @@ pub(crate) struct FastPathParts {
 }
 
 impl FastPathParts {
-    /// Returns the parts of the plain `af_packet` data path. Its leases are in a BPF map if possible,
-    /// because local delivery needs that.
+    /// Returns the components for an `af_packet` data path without an eBPF fast path. The leases
+    /// are still stored in a BPF map if possible, because that is required to assign VIPs to the
+    /// host (local delivery).
     fn without_program() -> FastPathParts {
         let created = LeaseMap::new().and_then(|map| Ok((map.fd().try_clone()?, map)));
         let (leases, lease_map) = match created {
@@ -480,7 +481,8 @@ impl PacketDataPath for AfPacketDataPath {
     fn wake_on_health_change(&self, waker: &Waker) -> bool {
         self.netlink.wake_on_link_change(waker);
         self.engine_thread_state.health_change_waker.get_or_init(|| waker.clone());
-        // A stalled engine thread wakes nobody.
+        // A stalled engine thread cannot call the waker, so promise a wake-up only if the thread
+        // has run recently.
         let last_ran_at = BootTime(self.engine_thread_state.iteration_started_at.load(Ordering::Relaxed));
         BootTime::now().since(last_ran_at) < ENGINE_STALL_TIMEOUT / 2
     }

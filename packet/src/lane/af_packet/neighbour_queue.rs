@@ -9,8 +9,9 @@ use crate::port::Port;
 use crate::time::BootTime;
 
 /// Maximum number of frames queued for one unresolved next hop. After a failover, the new owner
-/// must resolve the MAC addresses of on-link clients, which can take 85 ms on a busy machine. At
-/// one datagram per millisecond, a limit of 32 would lose 53 of them.
+/// must resolve the MAC addresses of on-link clients, which can take 85 ms on a busy machine. A
+/// client that sends one datagram per millisecond would lose 53 datagrams if the limit were only
+/// 32.
 pub const MAX_FRAMES_PER_HOP: usize = 256;
 /// Maximum number of unresolved next hops. More than this indicates a scan of unused addresses.
 pub const MAX_UNRESOLVED_HOPS: usize = 256;

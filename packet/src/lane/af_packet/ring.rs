@@ -31,14 +31,15 @@ const RING_BLOCK_BYTES: usize = 8 << 20;
 /// (`include/linux/mmzone.h`) and 4 KiB pages.
 const MAX_PAGE_ALLOCATION_BYTES: usize = 4096 << 10;
 const _: () = assert!(RING_BLOCK_BYTES > MAX_PAGE_ALLOCATION_BYTES);
-/// The number of slots of [`SlotSize::Large`] in one block. This is the largest number for which
-/// a slot still holds a 64 KiB packet, a link-layer header with a VLAN tag, and the slot's own
-/// headers.
+/// The number of [`SlotSize::Large`] slots in one block of the receive ring. With any more, a slot
+/// could not hold a 64 KiB packet together with its link-layer header, a VLAN tag and the slot's
+/// own headers.
 pub const SLOTS_PER_BLOCK: usize = 127;
 /// The number of slots of [`SlotSize::Small`] in one block. Each one holds a jumbo frame.
 const SMALL_SLOTS_PER_BLOCK: usize = 4 * SLOTS_PER_BLOCK;
-/// The socket's receive buffer for each small slot. The kernel doubles this value, so a large frame
-/// can wait for every slot, including the kernel's overhead. Only waiting frames use memory.
+/// The size of the socket's receive buffer, per slot of a ring with small slots. Frames that do not
+/// fit into a slot wait in that buffer. The kernel doubles this value, which leaves space for one
+/// large frame per slot plus overhead. Only waiting frames use memory.
 const RECEIVE_BUFFER_BYTES_PER_SLOT: usize = 128 << 10;
 /// Bytes reserved before the virtio-net header, so that a VLAN tag or an outer header can be added
 /// in place.
@@ -88,14 +89,16 @@ impl RingSlot {
     }
 }
 
-/// The taken frames that did not fit into their slots.
+/// Holds the received frames that were too large for their ring slots and had to be read from the
+/// socket.
 #[derive(Debug)]
 struct LargeFrames {
     socket: OwnedFd,
     /// The frames, each preceded by its virtio-net header. The buffer grows to the size of the
     /// largest batch.
     bytes: Vec<u8>,
-    /// The number of bytes that hold frames of unreleased slots.
+    /// The number of bytes of the buffer that are in use. A frame stays in the buffer until its
+    /// ring slot is returned to the kernel.
     used: usize,
 }
 
@@ -126,7 +129,8 @@ pub struct RxRing {
     large_frames: LargeFrames,
     /// The index of the next slot to check for a frame.
     next_slot: usize,
-    /// The number of slots before `next_slot` that have been taken and not released yet.
+    /// The number of ring slots that user space has read but not yet returned to the kernel. They
+    /// are the slots directly before `next_slot`.
     unreleased_slots: usize,
 }
 
@@ -275,7 +279,8 @@ impl RxRing {
     }
 }
 
-/// Makes the kernel queue the frames that do not fit into their slots, for a ring of `slots` slots.
+/// Makes the kernel queue a frame on the socket if it is too large for a ring slot. The socket's
+/// receive buffer is sized for a ring of `slots` slots.
 fn enable_large_frame_queue(fd: BorrowedFd<'_>, slots: usize) -> io::Result<()> {
     let bytes = slots.max(1).next_multiple_of(SMALL_SLOTS_PER_BLOCK) * RECEIVE_BUFFER_BYTES_PER_SLOT;
     let bytes = c_int::try_from(bytes).unwrap_or(c_int::MAX);

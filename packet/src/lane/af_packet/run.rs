@@ -82,8 +82,8 @@ pub struct EngineThread {
     pub(super) next_hops: NextHopResolver,
     pub(super) rx_ring_slot_count: usize,
     pub(super) filter_spec: FilterSpec,
-    /// The tc filter that hides forwarded frames from the host's network stack. It is `None` for
-    /// `tc`, where these frames never reach the stack.
+    /// The tc filter that hides forwarded frames from the host's network stack. It is `None` when
+    /// the eBPF fast path runs at the tc hook, because the frames then never reach the stack.
     pub(super) duplicate_forwarding_filter: Option<DuplicateForwardingFilter>,
     pub(super) neighbour_queue: NeighbourQueue,
     pub(super) tx_batch: TxBatch,
@@ -99,7 +99,8 @@ pub struct EngineThread {
 pub struct DataPathCounters {
     /// The number of frames that were longer than a ring slot.
     truncated_frames: u64,
-    /// The number of frames lost to a full ring on sockets that have since been closed.
+    /// The number of frames that earlier sockets, which are now closed, dropped because their
+    /// receive ring was full.
     closed_socket_ring_drops: u64,
     /// The number of frames sent.
     sent_frames: u64,
@@ -220,9 +221,9 @@ impl EngineThread {
         }
     }
 
-    /// Installs a socket filter for both the old and the new forwarding plan, then the new tables,
-    /// and then a filter for only the new plan. This order never loses a frame that either plan
-    /// needs.
+    /// Switches to new forwarding tables without losing frames. The socket filter is first widened
+    /// to accept the traffic of both the old and the new configuration. Then the tables are
+    /// replaced, and the filter is narrowed to the new configuration.
     fn install_tables(
         &mut self,
         tables: Arc<ForwardingTables>,
@@ -662,8 +663,8 @@ impl EngineThread {
         if has(&fds[0], PollFlags::POLLIN) {
             let _ = self.shared_state.wake_fd.read();
         }
-        // Clear the notification of a new netlink snapshot here, where it is received. Clearing it
-        // when the snapshot is applied would miss a notification that arrives later.
+        // Clear the netlink wake-up signal here, directly after the poll. If it were cleared only
+        // when the netlink snapshot is applied, a signal that arrives later would be missed.
         if has(&fds[1], PollFlags::POLLIN) {
             self.netlink.clear_new_snapshot_signal();
         }

@@ -85,8 +85,8 @@ impl PacketSocket {
         let mut nothing = FilterSpec::default().to_bpf_program(false);
         sys::attach_filter(fd.as_fd(), &mut nothing).map_err(failed("failed to attach the socket filter"))?;
         let via_punt_device = listen != index;
-        // The tc program handles most bulk traffic itself, including that of the local proxy, so
-        // few large frames arrive through its TAP device.
+        // Small ring slots are enough for the TAP device. Few large frames arrive there, because
+        // the tc eBPF program handles most bulk traffic itself, including the local proxy's.
         let slot_size = if via_punt_device { SlotSize::Small } else { SlotSize::Large };
         let ring =
             RxRing::new(fd.as_fd(), slots, slot_size).map_err(failed("failed to set up the receive ring"))?;

@@ -54,8 +54,8 @@ impl DuplicateForwardingFilter {
         snapshot: &NetworkSnapshot,
         interfaces: Vec<u32>,
     ) -> Result<(), String> {
-        // Packets to VIPs that are assigned to the host pass this filter. A later tc filter (the
-        // fence) drops them unless this node holds the lease.
+        // This filter lets packets pass if their destination is a VIP that is assigned to the host.
+        // A later tc filter drops them unless this node holds the lease.
         let assigned = snapshot.addresses.iter().map(|(_, address, _)| *address);
         let mut own: Vec<IpAddr> = assigned.chain(filter_spec.local_addresses()).collect();
         own.sort_unstable();
@@ -206,7 +206,8 @@ mod tests {
 
         assert_eq!(run_filter(&p, ipv4_frame(CLIENT, VIP, TCP), 34, 5000), TC_ACTION_DROP);
         assert_eq!(run_filter(&p, ipv4_frame(CLIENT, [192, 0, 2, 102], TCP), 34, 5000), TC_ACTION_PASS);
-        // A backend sends a reply to a client, a reply to a health check, and traffic of its own.
+        // Of a backend's packets, only replies to clients are dropped. Replies to health checks and
+        // the backend's other traffic must pass.
         assert_eq!(run_filter(&p, ipv4_frame(BACKEND, CLIENT, TCP), 34, 80), TC_ACTION_DROP);
         assert_eq!(run_filter(&p, ipv4_frame(BACKEND, HOST_ADDRESS, TCP), 34, 80), TC_ACTION_PASS);
         for (protocol, port) in [(TCP, 8079), (TCP, 8081), (TCP, 45_000), (17, 80), (1, 80)] {
@@ -217,7 +218,8 @@ mod tests {
             );
         }
         assert_eq!(run_filter(&p, ipv4_frame([10, 0, 0, 13], CLIENT, TCP), 34, 80), TC_ACTION_PASS);
-        // IP options move the ports, and later fragments have no ports.
+        // The filter must find the ports behind IP options. It must pass non-first fragments, which
+        // have no ports.
         let mut long = ipv4_frame(BACKEND, CLIENT, TCP);
         long[14] = 0x46;
         assert_eq!(run_filter(&p, long.clone(), 38, 80), TC_ACTION_DROP);

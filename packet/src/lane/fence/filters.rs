@@ -26,14 +26,17 @@ pub(super) enum FencedInterfaces {
 #[derive(Debug, Default)]
 pub(super) struct AttachedFenceFilters {
     attached_hooks: BTreeSet<(u32, EntryPoint)>,
-    /// The optional filters that the kernel has rejected, each of which is logged once.
+    /// The optional tc filters that the kernel refused to attach. They are remembered so that each
+    /// failure is logged only once.
     hooks_rejected_by_kernel: BTreeSet<(u32, EntryPoint)>,
-    /// Whether the filters of an earlier process have been replaced or removed.
+    /// Whether the tc filters that a previous daemon process left on the interfaces have been
+    /// replaced or removed.
     has_removed_leftover_filters: bool,
 }
 
 impl AttachedFenceFilters {
-    /// Attaches the filters that `scope` needs and detaches all others.
+    /// Attaches the tc filters that fence the VIPs to the interfaces that `scope` selects, and
+    /// detaches the filters that are no longer needed.
     pub(super) fn reconcile_attachments(
         &mut self,
         program: Option<&FenceProgram>,

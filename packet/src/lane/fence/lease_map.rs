@@ -1,4 +1,5 @@
-//! The leases of the `af_packet` data path, in a BPF map that the fence can read.
+//! Stores the leases of the `af_packet` data path in a BPF map. The tc eBPF programs that block a
+//! VIP's traffic without a lease read this map.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

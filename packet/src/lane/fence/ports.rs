@@ -49,9 +49,9 @@ pub(super) fn address_policies(
 }
 
 impl AddressPolicy {
-    /// Builds the BPF map value that lists the ports to deliver to the host. Ports of load-balanced
-    /// services are always excluded. The daemon's own ports are excluded unless the configuration
-    /// lists them individually instead of in a range.
+    /// Builds the BPF map value that lists which ports of a VIP are delivered to the host. Ports of
+    /// load-balanced services are never delivered. A port on which the daemon listens is delivered
+    /// only if the configuration names it individually, not as part of a range.
     pub(super) fn to_map_value(&self) -> Box<FencedVip> {
         let mut rules = Box::new(FencedVip::zeroed());
         rules.group = self.group;

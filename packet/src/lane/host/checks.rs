@@ -42,8 +42,8 @@ pub struct TunnelTarget {
 
 #[derive(Clone, Copy, Debug)]
 struct RegisteredHealthCheck {
-    /// The VIP and port that the health check connects to. A packet must match them as well as the
-    /// source port, because another connection may reuse that port right after the check.
+    /// The VIP and port that the health check connects to. Matching packets by source port alone is
+    /// not enough, because another connection may reuse that port right after the check.
     destination: SocketAddr,
     backend: TunnelTarget,
     expires_at: Instant,
@@ -57,8 +57,9 @@ pub struct TunnelledChecks {
 }
 
 impl TunnelledChecks {
-    /// Registers a check, so that local packets from `port` to the VIP `to` are sent only to
-    /// `server`. `within` is the check's timeout.
+    /// Registers a health check that connects from the source port `port` to the VIP `to`. Its
+    /// packets are then tunnelled to the backend `server` and to no other backend. `within` is the
+    /// check's timeout.
     pub fn register(
         &self,
         protocol: Protocol,
@@ -103,8 +104,8 @@ pub struct TunnelledCheckSender {
 }
 
 impl TunnelledCheckSender {
-    /// If a local frame belongs to a registered check, sends it through the tunnel to the check's
-    /// backend and returns `true`.
+    /// Checks whether a frame from this host belongs to a registered health check. If so, sends the
+    /// frame through the tunnel to the checked backend and returns `true`.
     pub fn send_if_health_check(&mut self, checks: &TunnelledChecks, frame: &FrameMut<'_>) -> bool {
         if !checks.has_registered_checks.load(Ordering::Acquire) {
             return false;
@@ -122,7 +123,7 @@ impl TunnelledCheckSender {
         };
         self.encapsulation_buffer.encapsulate(frame, ip, &outer);
         if let Err(error) = self.send(server.address, ip.l3_offset) {
-            // The check will time out, which reports the failure.
+            // Only log the error. The health check will time out and so report the failure.
             tracing::debug!(server = %server.address, %error, "failed to send a health check through its tunnel");
         }
         true

@@ -21,7 +21,8 @@ use crate::wire::ethernet::{self, Mac};
 
 /// The device name. The kernel replaces `%d` with the lowest free number.
 pub(super) const DEVICE_NAME_TEMPLATE: &str = "kmhost%d";
-/// The name that the device gets if no other data path runs in this network namespace.
+/// The name of the first TUN device in a network namespace. The device gets this name unless
+/// another data path is already running there.
 pub(super) const FIRST_DEVICE_NAME: &str = "kmhost0";
 /// `TUN_F_*` flags (linux/if_tun.h) for partial checksums and for TCP segmentation offload over
 /// IPv4 and IPv6, with ECN.
@@ -80,8 +81,8 @@ pub enum DeliveryError {
 }
 
 impl HostTunDevice {
-    /// Creates the device in the caller's network namespace, without any routes to it.
-    /// `make_fence` gets the device's index.
+    /// Creates the TUN device in the caller's network namespace, without any routes to it.
+    /// `make_fence` is called with the device's interface index.
     ///
     /// # Errors
     /// `/dev/net/tun` is missing, or the kernel rejects the request (`EPERM` without
@@ -186,8 +187,8 @@ impl AsFd for HostTunDevice {
     }
 }
 
-/// Applies `by` to the offsets in a virtio-net header: the checksum start and the header length of
-/// a GSO frame.
+/// Adjusts the offsets in a virtio-net header with the function `by`. The offsets are the checksum
+/// start and the header length of a GSO frame.
 fn shift_vnet_offsets(head: &mut [u8; VNET_HDR_LEN], by: impl Fn(u16) -> u16) {
     if let Some(mut offload) = virtio_net::decode_vnet_header(head) {
         if offload.needs_csum {

@@ -1,4 +1,5 @@
-//! Assigns the addresses with local delivery to the host while this node owns their groups.
+//! Assigns VIPs to the host's own network stack (local delivery) while this node owns their VIP
+//! groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,7 +17,8 @@ use crate::plan::ForwardingPlan;
 #[derive(Debug)]
 pub(crate) struct LocalAddresses {
     state: Mutex<LocalAddressState>,
-    /// Whether the proxy's replies to local clients reach the engine.
+    /// Whether clients on this machine can use the HTTP proxy. That requires the proxy's replies to
+    /// them to pass through the packet engine.
     is_proxy_return_path_working: AtomicBool,
     /// The reason why local delivery does not work.
     local_delivery_error: Mutex<Option<String>>,
@@ -30,8 +32,8 @@ struct LocalAddressState {
     planned_addresses: BTreeMap<IpAddr, u32>,
     /// The VIPs that may currently be assigned to the host.
     assigned_addresses: BTreeMap<IpAddr, u32>,
-    /// Whether a forwarding plan has been installed. Until then, the fencing filters that an
-    /// earlier process attached are left in place.
+    /// Whether a forwarding plan has been installed since the start. Until then, the tc filters
+    /// with which a previous daemon process fenced the VIPs are left in place.
     has_forwarding_plan: bool,
     /// The error that prevented fencing the VIPs of the newest configuration, which are therefore
     /// not assigned to the host.
@@ -119,7 +121,7 @@ impl LocalAddresses {
         }
     }
 
-    /// Returns whether local clients can use proxied services.
+    /// Returns whether clients on this machine can use the services that go through the HTTP proxy.
     pub(crate) fn is_proxy_return_path_working(&self) -> bool {
         self.is_proxy_return_path_working.load(Ordering::Relaxed)
     }

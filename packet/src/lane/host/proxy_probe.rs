@@ -16,15 +16,17 @@ use crate::lane::tun::TunTapDevice;
 use crate::netlink::HostRoutes;
 use crate::wire::{ipv4, proto, tcp};
 
-/// An address at the end of the HTTP proxies' internal address range, which no real node uses.
+/// The proxy's address in this test. It is at the end of the internal address range for HTTP
+/// proxies, so no real node uses it.
 const PROXY_ADDRESS: Ipv4Addr = Ipv4Addr::new(240, 255, 255, 255 - 1);
 const CLIENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(240, 255, 255, 255 - 2);
 const CLIENT_PORT: u16 = 40_000;
 /// How long to wait for the SYN-ACK. The kernel normally replies within microseconds.
 const SYN_ACK_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Returns whether a simulated client's SYN gets a SYN-ACK. Returns `None` if a data path is
-/// running, because its device already has the name that firewall rules refer to.
+/// Tests the firewall by sending a SYN from a simulated client through a TUN device, and returns
+/// whether a SYN-ACK arrives. Returns `None` if a data path is running, because the test needs the
+/// device name that the firewall rules refer to.
 ///
 /// # Errors
 /// The test device could not be set up.

@@ -26,7 +26,8 @@ use crate::time::BootTime;
 const MAX_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which all routes are written again, in case another program has removed one.
 const ROUTE_REWRITE_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time that the thread sleeps when a lease is about to expire and may still be renewed.
+/// Minimum interval between two updates of the routes. It applies when a lease is about to expire
+/// but may still be renewed.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The handle of the thread that maintains the routes. Dropping it stops the thread and removes the
@@ -122,7 +123,8 @@ impl LocalRoutes {
         is_deleted.then(|| "another program deleted the device kmhost0; restart the daemon".to_owned())
     }
 
-    /// Returns the addresses with local delivery, which the thread assigns instead of routing them.
+    /// Returns the VIPs with local delivery. These VIPs are assigned to the host instead of being
+    /// routed into the TUN device.
     pub(crate) fn local_addresses(&self) -> &LocalAddresses {
         &self.route_thread_state.local_addresses
     }
@@ -162,9 +164,9 @@ impl Drop for LocalRoutes {
 
 impl RouteThread {
     fn run(mut self) {
-        // Raise the priority, because after a failover the processes on this host are unreachable
-        // until this thread has run. A failure is ignored, because the engine thread has already
-        // logged the same failure.
+        // Raise the thread's priority, because after a failover the processes on this host are
+        // unreachable until this thread has run. Ignore an error: the engine thread makes the same
+        // call and has already logged it.
         let _ = crate::thread::raise_thread_priority();
         let mut addresses = Arc::default();
         let mut groups = Arc::default();

@@ -84,16 +84,17 @@ const _: () = assert!(LEASE_ARRAY_LEN as usize == MAX_GROUPS);
 /// Capacity of the eBPF program's backend array. Traffic of a backend whose index does not fit is
 /// forwarded in user space.
 pub const BACKENDS: u32 = 1 << 14;
-/// The number of backends whose flow count estimate ([`Seen`]) is allocated at startup.
+/// The number of HyperLogLog flow counters ([`Seen`]) that are allocated at startup. Each one
+/// serves one backend.
 pub const INITIAL_FLOW_ESTIMATES: u32 = 1 << 10;
-/// Capacity of the service array: the active services, plus the same number again for removed
-/// services that flows still refer to.
+/// Capacity of the eBPF program's service array. It is twice the maximum number of services,
+/// because a removed service keeps its element while flows still refer to it.
 pub const SERVICE_ARRAY_LEN: u32 = 8192;
 const _: () = assert!(SERVICE_ARRAY_LEN as usize == 2 * MAX_SERVICES);
 /// The number of Maglev slots in a [`SlotLine`], which fills one cache line.
 pub const MAGLEV_SLOTS_PER_LINE: usize = 16;
-/// The number of flow filters, which are bitmaps of the hashes of tracked flows. A service that
-/// tracks only some of its flows uses one filter.
+/// The maximum number of bitmaps in which the eBPF program checks a flow's hash before it searches
+/// the flow table. Each service that tracks only some of its flows uses one bitmap.
 pub const MAX_FLOW_FILTERS: u32 = 256;
 /// The size of one flow filter (a bitmap of flow hashes), in cache lines of type [`FilterLine`].
 pub const LINES_PER_FLOW_FILTER: u32 = 128;
@@ -112,28 +113,30 @@ pub const HOST_BLOOM_FILTER_WORDS: usize = 8;
 /// The number of secret keys for hashing flow tuples.
 pub const FLOW_HASH_KEY_COUNT: usize = 11;
 pub const FLOWS_PER_BLOCK_LOG2: u32 = 16;
-/// The number of flows that one memory block of the eBPF flow table can store.
+/// The eBPF flow table is allocated in blocks, and each block stores this many flows.
 pub const FLOWS_PER_BLOCK: u32 = 1 << FLOWS_PER_BLOCK_LOG2;
 pub const CACHE_LINES_PER_BLOCK_LOG2: u32 = 14;
-/// The number of 64-byte flow cache buckets in one memory block of the eBPF flow table. They are
-/// stored after the block's flow records.
+/// The number of 64-byte flow cache buckets per allocation block of the eBPF flow table. Each block
+/// holds its flow records first, followed by these buckets.
 pub const CACHE_LINES_PER_BLOCK: u32 = 1 << CACHE_LINES_PER_BLOCK_LOG2;
 /// Number of flow cache entries in a [`ShortcutLine`].
 pub const CACHE_ENTRIES_PER_LINE: usize = 7;
-/// The bits of [`ShortcutLine::until`] that hold the flow cache's generation number, which changes
-/// with every resize (`age` in [`encode_flow_cache_size`]).
+/// Mask that extracts the flow cache's generation number from [`ShortcutLine::until`]. The
+/// generation changes whenever the cache is resized (`age` in [`encode_flow_cache_size`]).
 pub const CACHE_GENERATION_MASK: u64 = 0x1e;
-/// Position of the key's lowest bit in a flow cache entry.
+/// A flow cache entry packs several fields into 64 bits. This is the bit offset of the field that
+/// holds the flow key.
 pub const CACHE_ENTRY_KEY_SHIFT: u32 = 27;
-/// The number of distinct tags that identify a service in a flow cache entry, including 0, which
-/// means "no tag".
+/// A flow cache entry identifies its service by a small number, the service tag. This is the number
+/// of possible tags, including 0, which means "no tag".
 pub const SERVICE_TAG_COUNT: u32 = 1 << 10;
 /// The number of flow tuples that one bucket ([`Line`]) of the flow hash table holds.
 pub const INDEX_SLOTS_PER_LINE: usize = 7;
 /// The maximum number of consecutive buckets of the flow hash table that a lookup probes.
 pub const MAX_FLOW_INDEX_PROBES: u32 = 8;
-/// The maximum number of free flow records that user space reserves for one CPU at a time. It
-/// equals the limit of half-open flows.
+/// User space preallocates flow table records for each CPU, so that the eBPF program can create
+/// flows. This is the maximum number of such records per CPU, and it equals the limit on half-open
+/// flows.
 pub const MAX_RESERVED_CELLS_PER_CPU: usize = 8192;
 /// Number of HyperLogLog registers in each window of [`Seen`].
 pub const HYPERLOGLOG_REGISTERS: usize = 256;
@@ -142,7 +145,8 @@ pub const MAX_DROP_COUNTERS: usize = 48;
 pub const MAX_PUNT_COUNTERS: usize = 32;
 const _: () = assert!(Event::ALL.len() <= MAX_EVENT_COUNTERS && Reason::ALL.len() <= MAX_DROP_COUNTERS);
 pub const VIP_CELLS_PER_BLOCK_LOG2: u32 = 10;
-/// The number of VIP hash table buckets in one memory block of the BPF map `places`.
+/// The hash table of VIPs (the BPF map `places`) is allocated in blocks, and each block holds this
+/// many buckets.
 pub const VIP_CELLS_PER_BLOCK: u32 = 1 << VIP_CELLS_PER_BLOCK_LOG2;
 pub const MAGLEV_LINES_PER_BLOCK_LOG2: u32 = 12;
 /// The number of cache lines of Maglev slots in one memory block of the BPF map `slots`.
@@ -161,8 +165,8 @@ plain! {
         mtu: u32,
         reserved: [u32; 3],
     }
-    /// An IP network. IPv4 addresses are compared as numbers, and IPv6 addresses by their first 63
-    /// bits. A `prefix` with bits outside `mask` matches nothing.
+    /// An IP network as a prefix and a mask. They cover the whole address in IPv4, and only the
+    /// first 63 bits in IPv6. A `prefix` with bits outside `mask` matches no address.
     Network as network: 16 {
         mask: u64,
         prefix: u64,
@@ -184,8 +188,8 @@ plain! {
         reserved2: [u64; 8],
         /// A combination of the `CONFIG_*` flags.
         flags: u32,
-        /// For `tc`: the index of the device that leads to the local HTTP proxy. If it is 0, the
-        /// proxy's frames take the slow path.
+        /// The index of the network device that leads to the local HTTP proxy. Only the tc program
+        /// uses it. If it is 0, the proxy's frames go through user space.
         host_device: u32,
         reserved0: [u32; 2],
         /// Maximum age of a cached clock reading. If it is 0, the eBPF program reads the clock for
@@ -216,8 +220,8 @@ plain! {
     /// protocol.
     VipKey as vip_key: 20 {
         address: [u8; 16],
-        /// The TCP or UDP port. For a port range, this is instead the range's position in the
-        /// sorted list of ranges for this address and protocol.
+        /// The TCP or UDP port. In the key of a port range, this field holds an index instead. The
+        /// index refers to the sorted port ranges of this address and protocol.
         port: [u8; 2],
         protocol: u8,
         /// One of the `KIND_*` constants.
@@ -251,14 +255,14 @@ plain! {
         last_port: [u8; 2],
         /// The service's cluster-wide ID.
         id: u32,
-        /// A SYN reopens a closing flow in the eBPF program only if the flow has been idle for less
-        /// than this time. After that, user space may be about to remove the flow.
+        /// The idle time up to which the eBPF program may reuse a closing flow's entry for a new
+        /// SYN. After a longer idle time, user space may be about to remove the entry.
         reopen: u64,
         /// The first SNAT address of a service with [`ENTRY_CREATES_FLOWS`].
         snat: [u8; 16],
-        /// The number of SNAT addresses. If there are several, they are stored in the BPF map
-        /// `slots`, starting at cache line `snat_lists_line`. That map has one list for each
-        /// backend network ([`BackendCell::sources`]), with four 32-bit words per address.
+        /// The number of the service's SNAT addresses. If there are several, the BPF map `slots`
+        /// stores them from cache line `snat_lists_line` on. The map has one address list for each
+        /// backend network ([`BackendCell::sources`]). Each address takes four 32-bit words.
         snat_count: u32,
         snat_lists_line: u32,
         /// The service's tag in flow cache entries, below [`SERVICE_TAG_COUNT`]. If it is 0, the
@@ -292,9 +296,9 @@ plain! {
         service: u32,
         /// The backend's cluster-wide ID.
         id: u32,
-        /// The offset of the backend's SNAT address list in the BPF map `slots`, in cache lines. It
-        /// is used only if the service has several SNAT addresses. The offset is stale unless
-        /// `snat_lists_owner` equals the `snat_lists_line` of the service's [`VipEntry`].
+        /// Locates the list of SNAT addresses for this backend, if the service has several. It is
+        /// an offset into the BPF map `slots`, in cache lines. The offset is valid only while
+        /// `snat_lists_owner` equals `snat_lists_line` in the service's [`VipEntry`].
         sources: u32,
         snat_lists_owner: u32,
         /// The number of bytes by which the MTU of the tunnel's path to this backend is smaller
@@ -334,7 +338,8 @@ plain! {
     /// The key that identifies a flow in the client's packets.
     FlowKey as flow_key: 24 {
         client: [u8; 16],
-        /// The service, encoded by [`encode_service_and_port`].
+        /// The flow's service number and, for a port range, its destination port.
+        /// [`encode_service_and_port`] encodes the value.
         service: u32,
         client_port: [u8; 2],
         reserved: u16,
@@ -343,9 +348,8 @@ plain! {
     /// the hash table, only `last_seen` and the word that holds `flags`, `progress` and `snat_port`
     /// may change. A removed flow's record is reused only after an RCU grace period.
     FlowCell as flow: 64 {
-        /// The time of the flow's last packet. While the flow is in the flow cache, this field
-        /// holds the expiry time of its cache entry instead, which is marked by setting the lowest
-        /// bit.
+        /// The time of the flow's last packet. If the lowest bit is set, the flow is in the flow
+        /// cache, and the value is instead the time at which its cache entry expires.
         last_seen: u64,
         backend: u32,
         /// The low bits hold the `FLOW_*` flags. The remaining bits hold a version counter that
@@ -384,9 +388,9 @@ plain! {
         /// [`CACHE_GENERATION_MASK`] hold the cache's generation number from
         /// [`encode_flow_cache_size`].
         until: u64,
-        /// The cached flows, with 0 for a free place. Each packs the key bits that the bucket
-        /// number does not imply, the service tag, the index of the SNAT port, and the backend's
-        /// index.
+        /// The flow cache entries of this bucket, where 0 is a free entry. An entry packs the flow
+        /// key, the service tag, the index of the SNAT port and the backend's index. Key bits that
+        /// follow from the bucket number are not stored.
         shortcuts: [u64; CACHE_ENTRIES_PER_LINE],
     }
     /// A key in the longest-prefix-match map `routes`.
@@ -429,8 +433,8 @@ plain! {
         ticks: u64,
         /// The number of frames that have used this cached clock reading.
         uses: u64,
-        /// The value of jiffies when a packet to a closed port was last passed to user space.
-        /// `refused` counts such packets within that tick.
+        /// The time, in jiffies, at which a packet to a closed port was last passed to user space.
+        /// `refused` counts such packets within that jiffy.
         refused_at: u64,
         refused: u64,
         reserved: [u64; 3],
@@ -449,13 +453,14 @@ plain! {
         /// The number of reserved flow records that this CPU has used. Reopening a flow needs no
         /// new record.
         taken: u64,
-        /// The number of flow records that this CPU took but left unused, because it failed to
-        /// insert the flow.
+        /// The number of preallocated flow records that this CPU has claimed but not used, because
+        /// inserting the flow failed.
         abandoned_cells: u64,
         reserved: [u64; 21],
     }
-    /// A CPU's quota for creating flows, and the free flow records that user space has reserved for
-    /// them. The counts are totals since the eBPF program was loaded.
+    /// Limits how many flows the eBPF program may create on one CPU, and lists the flow records
+    /// that user space has preallocated for that CPU. The counts are totals since the program was
+    /// loaded.
     Grant as grant: 32832 {
         most: u64,
         /// The total number of flow records that user space has reserved for this CPU. They are
@@ -615,8 +620,8 @@ pub const PORT_ANY: u8 = 0xff;
 pub const SLOT_BACKEND_NUMBER_MASK: u32 = 0x00ffffff;
 /// Flag in a Maglev slot: the backend accepts new flows.
 pub const SLOT_BACKEND_ALIVE: u32 = 0x40000000;
-/// Flag in a slot of the current Maglev table: the base table may select a different backend for
-/// the same hash.
+/// Flag in a slot of the current Maglev table: the previous Maglev table may select a different
+/// backend for the same hash.
 pub const SLOT_BACKEND_CHANGED: u32 = 0x80000000;
 
 /// Flag in [`BackendCell::flags`]: the backend is part of the active forwarding plan.
@@ -651,9 +656,9 @@ pub const FLOW_EVENT_CHANGED: u32 = 1;
 /// The invalid value for the index of a service, backend or flow record. A placeholder record,
 /// which only reserves a SNAT address and port, has it as both its service and its backend.
 pub const NOBODY: u32 = 0xffffffff;
-/// Marks a flow record that the eBPF program took but failed to insert. This value is written over
-/// the record's backend and state fields. It sets the backend to [`NOBODY`], clears the flags, and
-/// puts a 1 in the SNAT port field.
+/// The eBPF program writes this marker into a preallocated flow record when inserting the flow
+/// fails. The marker overwrites the record's backend and state fields: the backend becomes
+/// [`NOBODY`], the flags are cleared, and the SNAT port field gets a 1.
 pub const ABANDONED_CELL: u64 = 0x10000ffffffff;
 
 /// Flag in [`Config::index`]: the flow hash table is being resized, so lookups must search both the
@@ -699,9 +704,10 @@ pub fn encode_plan_location(shift: u32, first: u32, seed: u32) -> u64 {
 /// of the VIP hash table, so every lookup misses.
 pub const NO_PLAN: u64 = 63 | ((1 << 26) - 1) << 6;
 
-/// Encodes [`Config::index`], which locates the active flow hash table. `entry` is its key in the
-/// BPF map `names`, and shifting a hash right by `shift` gives the bucket number. During a resize,
-/// `next` holds the shift of the larger table and whether new flows are inserted there.
+/// Encodes [`Config::index`], which tells the eBPF program where the active flow hash table is.
+/// `entry` is the table's key in the BPF map `names`. A flow's bucket number is its hash shifted
+/// right by `shift`. During a resize, `next` holds the shift of the larger table and whether new
+/// flows are inserted there.
 pub fn encode_flow_index_state(entry: u32, shift: u32, next: Option<(u32, bool)>) -> u64 {
     let next = next.map_or(0, |(shift, moves)| {
         u64::from(shift) << 16 | INDEX_GROWING | if moves { INDEX_INSERT_INTO_LARGER } else { 0 }
@@ -756,8 +762,8 @@ impl Hop {
     const ON_LINK: u8 = 2;
     const NONE: u8 = 4;
     const HOST: u8 = 8;
-    /// Bit position of the encapsulation overhead within the byte that also holds the number of the
-    /// egress interface.
+    /// One byte of an encoded next hop holds both the egress interface number and the encapsulation
+    /// overhead. This is the bit offset of the overhead in that byte.
     const OVERHEAD_SHIFT: u8 = 4;
 
     /// Encodes the next hop as the word that the BPF maps store.
@@ -768,8 +774,8 @@ impl Hop {
             Hop::Known { port, mac, on_link } => {
                 (mac, port as u8, Self::KNOWN | if on_link { Self::ON_LINK } else { 0 })
             }
-            // Set the on-link flag even though the backend is remote, because the eBPF program
-            // handles tunnelled packets as `dsr`, which requires that flag.
+            // Set the on-link flag although the backend is remote. The eBPF program forwards
+            // tunnelled packets as in mode `dsr`, which requires an on-link backend.
             Hop::Encapsulated { port, mac, overhead } => {
                 (mac, port as u8 | ((overhead / 4) << Self::OVERHEAD_SHIFT), Self::KNOWN | Self::ON_LINK)
             }
