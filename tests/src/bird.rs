@@ -15,9 +15,9 @@ const BALANCER_CONFIG: &str = include_str!("../../deploy/examples/bird.conf");
 const ROUTER_CONFIG: &str = include_str!("../../deploy/examples/bird-router.conf");
 /// Name of the router host in the standard topology.
 const ROUTER_HOST: &str = "router";
-/// Environment variable that overrides the BFD interval in milliseconds. The default is longer than
-/// the examples' 50 ms, at which a machine busy with other tests would declare live neighbours
-/// down.
+/// Environment variable that overrides the BFD interval, in milliseconds. The tests' default is
+/// longer than the 50 ms in the example configurations, because at 50 ms BFD declares live
+/// neighbours down on a busy test machine.
 const BFD_INTERVAL_ENV_VAR: &str = "KOMAINU_BFD_MS";
 const BFD_INTERVAL_MS: u32 = 400;
 

@@ -47,10 +47,10 @@ pub fn issue_pem_bundle(authority: &CertificateAuthority, name: &str, host: &str
     issued.cert + &authority.certificate_pem() + &issued.key
 }
 
-/// Starts a cluster, adds a certificate for each of `hosts` and applies the configuration
-/// `document`. Then waits until both balancers' proxies have enabled their backends and new
-/// connections reach the owner's proxy. `prepare` runs before the nodes start. Also returns the CA
-/// that issued the certificates.
+/// Starts a cluster for HTTP tests, and returns it with the CA that issued its certificates.
+/// `prepare` runs before the nodes start. The function adds a certificate for each of `hosts` and
+/// applies the configuration `document`. It then waits until HAProxy on both balancers has enabled
+/// its backends and new connections reach the owner's HAProxy.
 pub fn start_cluster(
     hosts: &[&str],
     prepare: impl FnOnce(&mut TestBed),
@@ -142,8 +142,8 @@ pub fn control_socket(bed: &TestBed, node: &str) -> Result<PathBuf, String> {
     if sockets.len() == 1 { Ok(sockets.remove(0)) } else { Err(format!("the sockets are {sockets:?}")) }
 }
 
-/// Waits until the owner's data path sends new connections for `service` at the VIP `at` to its
-/// local HAProxy. Until then, the data path rejects them or sends them to whichever balancer's
+/// Waits until the VIP owner sends new connections for `service` to its own HAProxy. `at` is the
+/// VIP. Before that, the owner rejects new connections or sends them to whichever balancer's
 /// HAProxy started first.
 pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
     let client = if at.is_ipv4() {
@@ -188,8 +188,8 @@ pub fn wait_for_proxy_up(bed: &TestBed, node: &str, time: usize) {
 pub struct PendingRequest(std::thread::JoinHandle<()>);
 
 impl PendingRequest {
-    /// Sends a request for `host` and waits until the backend has received it. `seen` is the
-    /// backend's request counter.
+    /// Sends an HTTP request for `host` and waits until the backend has received it. `seen` counts
+    /// the requests that the backend has received.
     pub fn start(
         bed: &TestBed,
         authority: &CertificateAuthority,
@@ -237,8 +237,8 @@ pub fn all_proxy_pids(bed: &TestBed) -> BTreeSet<i32> {
     ["lb1", "lb2"].iter().flat_map(|node| proxy_pids(bed, node)).collect()
 }
 
-/// Waits until each balancer runs exactly one proxy that is not in `old`. During a reload, either
-/// the old or the new process may accept a connection.
+/// Waits until each balancer runs exactly one HAProxy process, whose PID is not in `old`. Until a
+/// reload has finished, either the old or the new process may accept a connection.
 pub fn wait_for_replaced_proxies(bed: &TestBed, old: &BTreeSet<i32>) {
     wait_for("the proxy processes to be replaced", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let now = ["lb1", "lb2"].map(|node| proxy_pids(bed, node));

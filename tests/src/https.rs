@@ -130,9 +130,9 @@ impl Download {
     }
 }
 
-/// Holds `count` connections to `host`, plus one download, through two switchovers. After each
-/// switchover a request is sent on every connection, including those opened since the previous one.
-/// Returns a description of each failure.
+/// Checks that `count` keep-alive connections to `host` and one running download survive two
+/// switchovers. After each switchover, it sends a request on every connection, including
+/// connections opened since the previous switchover. Returns a description of each failure.
 pub fn check_connections_survive_switchovers(bed: &TestBed, host: &str, count: usize) -> Vec<String> {
     let config = tls_config_with_ca(&bed.cluster.lab.dir().join(CA_FILE));
     let open =

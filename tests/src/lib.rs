@@ -49,8 +49,8 @@ pub use self::test_scheduler::{MachineUsage, TestRunPermit};
 pub const VIP_PROBE_INTERVAL: Duration = Duration::from_millis(4);
 /// How long a client waits for one response.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A `[timing]` table with 1.5 s leases and a 2.5 s minimum election timeout, long enough for a
-/// test to observe that a node waits for both to expire.
+/// A `[timing]` table with 1.5 s leases and a minimum election timeout of 2.5 s. These long values
+/// let a test observe that a node waits for the lease and for the election timeout.
 pub const LONG_LEASE_TIMING: &str = "[timing]\nbeat_ms = 20\nlease_ms = 1500\nelection_ms = [2500, 3000]\n";
 /// A `[timing]` table with three times the default values, so that an owner does not lose its lease
 /// when another test briefly occupies the CPUs.
@@ -122,8 +122,8 @@ pub struct TestBed {
 }
 
 impl TestBed {
-    /// Creates the lab, the backends and the node configuration files, but starts no node. Unless
-    /// the test has the machine to itself, the nodes use [`RELAXED_TIMING_TOML`].
+    /// Creates the network namespaces, the backends and the node configuration files, but starts no
+    /// node. If other tests may run at the same time, the nodes use [`RELAXED_TIMING_TOML`].
     pub fn new_stopped(machine: MachineUsage, topology: impl Into<Topology>) -> TestBed {
         let run_permit = TestRunPermit::acquire(machine);
         komainu_lab::clean_up_on_signals();
@@ -215,8 +215,9 @@ impl TestBed {
         if node == "lb1" { "lb2".to_owned() } else { "lb1".to_owned() }
     }
 
-    /// Sends rounds of 60 requests to the IPv4 HTTP service until a round satisfies `good`. Retries
-    /// are needed because a committed change reaches the data path shortly after `status` shows it.
+    /// Sends batches of 60 requests to the IPv4 HTTP service until the predicate `good` accepts a
+    /// batch's results. Retries are needed because `status` shows a configuration change shortly
+    /// before the data path applies it.
     pub fn send_requests_until(&self, what: &str, good: impl Fn(&RequestCounts) -> bool) -> RequestCounts {
         komainu_lab::cluster::wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {
             let tally = send_requests(self.client(), http_address(0), 60, RESPONSE_TIMEOUT);
@@ -237,8 +238,8 @@ impl TestBed {
         stream
     }
 
-    /// Waits for `rounds` more probes of each VIP and returns the number of VIP claims seen
-    /// meanwhile.
+    /// Waits until the VIP monitor has probed each VIP `rounds` more times. Returns the number of
+    /// ARP and neighbour discovery messages that claimed a VIP during that time.
     pub fn count_vip_claims_over_probes(&self, rounds: u64) -> usize {
         let watch = self.vip_monitor.as_ref().expect("the VIP monitor has already been stopped");
         let before = watch.claim_log().claims.len();

@@ -55,10 +55,11 @@ pub struct TestDataPath {
     punted_frames: u64,
     /// Number of frames given to the eBPF program.
     ebpf_frame_count: u64,
-    /// Whether the eBPF flow table grows automatically, rather than step by step under the test's
-    /// control.
+    /// Whether the eBPF flow table grows automatically. If false, the test triggers each growth
+    /// step itself.
     auto_grows_flow_table: bool,
-    /// Whether flow events stay in the ring buffer until they are applied explicitly.
+    /// Whether the eBPF program's flow events stay in the ring buffer until the test applies them
+    /// to the user-space engine.
     defers_flow_events: bool,
 }
 
@@ -268,10 +269,10 @@ impl TestDataPath {
         self.ebpf_program.as_ref().map_or((0, 0), |(kernel, ..)| kernel.maps().count_flows())
     }
 
-    /// Runs the eBPF program on two CPUs at once, and returns the events for the flows that it
-    /// created. Each CPU processes `each` SYNs, starting at client number `first`. The CPUs take
-    /// client numbers from a shared counter without locking, so they sometimes process the same
-    /// client simultaneously. `meanwhile` is called repeatedly during the run.
+    /// Runs the eBPF program on two CPUs at once to provoke races, and returns the events for the
+    /// created flows. `each` is the number of SYNs per CPU, and `first` is the first client number.
+    /// The CPUs share an unlocked client counter, so they sometimes process the same client
+    /// simultaneously. The callback `meanwhile` is called repeatedly during the run.
     pub fn create_flows_on_two_cpus(
         &mut self,
         first: u32,

@@ -43,8 +43,8 @@ const DEFAULT_CHECK_PORT: u16 = 8081;
 const TEST_STEP_TIMEOUT: Duration = Duration::from_secs(240);
 /// The pause between two `status` calls, as a multiple of the previous call's duration.
 const STATUS_POLL_PAUSE_FACTOR: u32 = 3;
-/// A failed backend counts as removed when no request has failed for this long. Until then, one in
-/// three requests goes to it.
+/// The test considers a dead backend to be out of rotation once no request has failed for this
+/// long. While it is in rotation, it gets one in three requests.
 const MIN_ERROR_FREE_TIME: Duration = Duration::from_millis(1500);
 
 /// The parameters of a scalability test.

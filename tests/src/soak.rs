@@ -24,7 +24,8 @@ use crate::chaos::komainu::{ClusterSetup, KomainuCluster};
 
 /// Duration of one measurement interval of the soak test.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay from the start of each measurement interval to its simulated operator change.
+/// The soak test makes one configuration change in each measurement interval, as an operator would.
+/// This is the delay from the start of the interval to that change.
 const OPERATOR_CHANGE_DELAY: Duration = Duration::from_secs(20);
 /// Port of the service that is repeatedly added and removed.
 const EXTRA_SERVICE_PORT: u16 = 8088;
@@ -38,7 +39,8 @@ const NEW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeouts for opening all long-lived connections and for their liveness check.
 const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Resource usage may grow by 25 % plus these amounts during the last two thirds of the run.
+/// Allowances for the leak check. During the last two thirds of the soak test, memory and file
+/// descriptor usage may grow by 25 % plus these amounts.
 const MEMORY_SLACK_KIB: u64 = 8 << 10;
 const FILE_DESCRIPTOR_SLACK: u64 = 16;
 

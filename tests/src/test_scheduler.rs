@@ -83,9 +83,9 @@ impl TestScheduler {
     fn enqueue_test(&mut self, machine: MachineUsage, slot_count: usize) {
         if machine == MachineUsage::Exclusive {
             self.waiting_exclusive_tests += 1;
-            // Start running the exclusive tests if a concurrency slot is free and no ordinary test
-            // is waiting for it. All remaining test threads are then waiting for exclusive use of
-            // the machine.
+            // Switch to running the tests that need the whole machine if a concurrency slot is free
+            // and no ordinary test is waiting. In that situation, only such exclusive tests remain
+            // queued.
             self.in_exclusive_test_phase |=
                 self.has_capacity(MachineUsage::Shared, slot_count) && self.waiting_shared_tests == 0;
         } else {

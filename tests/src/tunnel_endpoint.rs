@@ -59,7 +59,8 @@ impl Drop for TunnelEndpoint {
     }
 }
 
-/// Returns the length of the outer headers that precede the inner packet in a socket's data.
+/// A function that takes a packet as received from a tunnel socket, and returns the length of the
+/// outer headers before the inner packet.
 type OuterHeaderLength = fn(&[u8]) -> usize;
 
 fn open_tunnel_sockets() -> io::Result<Vec<(Socket, OuterHeaderLength)>> {

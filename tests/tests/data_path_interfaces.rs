@@ -20,8 +20,8 @@ use komainu_tests::data_path::{self, GROUP_ID, LeaseRenewer};
 
 const UDP_SERVICE_PORT: u16 = 5353;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A lease duration that outlasts every test. A short lease would expire permanently if the renewal
-/// thread stalled.
+/// The lease duration, which is longer than any test. With a short lease, one stall of the renewal
+/// thread would stop forwarding for the rest of the test.
 const LEASE_DURATION: Duration = Duration::from_secs(3600);
 
 fn build_lab() -> Lab {
@@ -151,8 +151,8 @@ fn interface_that_is_down_or_missing_at_startup_is_used_once_it_appears(kind: Da
     run_ip_command(&lab, "lb1", "link set eth0 down");
     run_ip_command(&lab, "lb1", "link set eth0 name ens5");
     let awaited = AfPacketConfig { allow_missing_interfaces: true, ..default_config() };
-    // Start the data path directly, because the lab network was already prepared for XDP at the
-    // first start.
+    // Bypass the test helper and start the data path directly, because the helper has already
+    // prepared the network for XDP.
     let started =
         lab.host("lb1").run_in_namespace(|| komainu_packet::lane::start_data_path_of_kind(kind, awaited));
     let fixture = UdpFixture::with_data_path(&lab, started.unwrap());
@@ -233,8 +233,8 @@ fn tc_program_attaches_as_a_filter_on_kernels_without_tcx() {
         let output = lab.host("lb1").run_in_namespace(show).unwrap();
         String::from_utf8(output.stdout).unwrap().matches("direct-action").count()
     };
-    // A previous data path attached its eBPF program with BPF links and then crashed. The next data
-    // path must remove those links.
+    // Simulate a crashed daemon that left its eBPF program attached through tcx links. The next
+    // data path must remove those links.
     let linked = data_path::start_data_path(&lab, "lb1", DataPathKind::Tc, default_config()).unwrap();
     assert_eq!((linked.attach_mode().as_str(), filters()), ("tcx", 0));
     drop(linked);
@@ -291,8 +291,9 @@ fn tc_is_chosen_on_a_veth_and_when_another_xdp_program_is_attached() {
     };
     let choice = choose();
     assert!(choice.kind == DataPathKind::Tc && choice.reason.contains("veth"), "{choice:?}");
-    // With another XDP program attached, startup falls back to `tc`. It does so even if XDP was
-    // requested explicitly, because that configuration may have worked before.
+    // If another XDP program is attached to the interface, the data path falls back to `tc` at
+    // startup. This applies even if the configuration requests XDP explicitly, because that
+    // configuration may have worked before.
     let foreign = lab.host("lb1").attach_xdp_pass_program(SERVICE_SEGMENT).unwrap();
     let free = DataPathChoice {
         kind: DataPathKind::Xdp,
@@ -337,8 +338,8 @@ fn tc_is_chosen_over_generic_xdp_without_driver_support() {
     assert!(choice.reason.contains("driver"), "{choice:?}");
 }
 
-/// Regression test: the data path did not clear a wake-up event from the netlink thread if its
-/// state was already up to date. It then polled in a busy loop forever.
+/// Regression test: the data path thread spun in a busy loop forever. It did not clear a wake-up
+/// event from the netlink thread if there was nothing to update.
 fn idle_data_path_uses_little_cpu(kind: DataPathKind) {
     const CPU_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
     let lab = build_lab();

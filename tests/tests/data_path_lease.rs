@@ -281,9 +281,9 @@ fn paused_process_forwards_no_queued_frames_when_it_resumes(kind: DataPathKind) 
         );
     }
     child.signal(Signal::SIGSTOP);
-    // A lease expires by the clock alone, so the test has to sleep; sleeping longer does not change
-    // the result. Meanwhile frames queue up in the child's ring. Even the frames that arrived
-    // before the lease expired must not be forwarded.
+    // Sleep until the lease has expired; no event signals that, and a longer sleep is harmless.
+    // Meanwhile, frames queue up in the paused process's receive ring. None of them may be
+    // forwarded after it resumes, not even frames that arrived while the lease was valid.
     std::thread::sleep(LEASE_DURATION * 3);
     server.set_nonblocking(true).unwrap();
     while server.recv(&mut [0; 16]).is_ok() {}

@@ -262,8 +262,9 @@ fn tc_program_does_not_copy_gso_packets() {
     }
 }
 
-/// A veth pair passes partial checksums through, and the receiver does not verify them. In this
-/// test the balancer completes them on transmit, as a NIC would.
+/// Tests that offloaded (partial) checksums are correct once completed. A veth pair normally
+/// neither completes nor verifies them. This test disables checksum offload, so that the balancer
+/// completes them on transmit as a NIC would.
 #[test]
 fn partial_checksums_are_correct_after_completion() {
     let fixture = TrafficFixture::build(DataPathKind::Tc);
@@ -335,8 +336,8 @@ const ECHO_SERVER_STOP_BYTE: u8 = 0xff;
 fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) {
     const CONNECTION_COUNT: usize = 300;
     let fixture = TrafficFixture::build(kind);
-    // Shorten the idle timeout, so that closed flows expire quickly. The idle timeout also caps how
-    // long a flow is kept to cover the backend's TIME_WAIT.
+    // Shorten the TCP idle timeout, so that closed flows expire quickly. A closed flow is kept
+    // during the backend's TIME_WAIT, but never for longer than the idle timeout.
     let mut brief = forwarding_plan(2);
     brief.services.iter_mut().for_each(|service| service.tcp_idle_timeout = ANSWER_TIMEOUT);
     fixture.data_path.install_plan(brief).unwrap();

@@ -39,8 +39,9 @@ role = "balancer"
 service = { interface = "eth0" }
 "#;
 
-/// An unknown key that is added to node file examples. It makes `check` stop after it has reported
-/// the errors in the file, so that it never probes the test machine's network.
+/// An invalid key that the test adds to each example of a node configuration file. It makes
+/// `komainu check` stop after reporting the file's errors, so that the command never probes the
+/// test machine's network.
 const STOP_AFTER_PARSING_KEY: &str = "stop_after_parsing";
 
 /// Commands that only send a request to a node. They are run against a socket that does not exist,

@@ -32,10 +32,12 @@ const USAGE: &str = "usage: vm [option VALUE]…   (lists are comma-separated, d
 Exit status: 0 if all cases passed, 1 if any failed or could not be run, 2 for invalid usage.";
 /// Directory for the guest kernel and the VMs' console logs from the latest run.
 const OUTPUT_DIR: &str = "target/vm";
-/// Default lease without KVM. Emulated VMs on two CPUs sometimes stall for 80 ms.
+/// The default lease duration when the VMs run without KVM. It is long because emulated VMs on two
+/// CPUs sometimes stall for 80 ms.
 const EMULATED_LEASE_MS: u64 = 400;
-/// Accepted lease durations. The `[timing]` rules must allow a heartbeat interval of a quarter of
-/// the lease, and a pause of a few seconds must outlast the lease.
+/// The range of accepted lease durations. The minimum keeps the heartbeat interval, a quarter of
+/// the lease, valid under the `[timing]` rules. The maximum ensures that the lease expires during a
+/// VM pause of a few seconds.
 const LEASE_RANGE_MS: std::ops::RangeInclusive<u64> = 25..=2000;
 
 #[derive(Debug)]

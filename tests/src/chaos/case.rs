@@ -68,12 +68,12 @@ pub enum ChaosCase {
     ClockSetBack,
 }
 
-/// A case's pass criteria, in addition to the general ones: there is one owner at the end, and
-/// there are never two.
+/// The pass criteria that are specific to one chaos case. In addition, every case requires that the
+/// VIP never has two owners and has one owner at the end.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PassCriteria {
-    /// If set, the configured policy allows two owners in this case, and one must step down within
-    /// this time after the fault is repaired.
+    /// Time limit for ending a split brain after the fault is repaired. It is set only if the pair
+    /// policy allows two VIP owners during this chaos case.
     pub split_brain_limit: Option<Duration>,
     /// Upper limit for the median, over all rounds, of each round's longest outage.
     pub median_outage_limit: Option<Duration>,
@@ -258,9 +258,9 @@ impl ChaosCase {
         let ms = |n| Some(Duration::from_millis(n));
         let live = PassCriteria { connections_must_survive: true, ..PassCriteria::default() };
         let bounds = match self {
-            // After a kill, the monitor process notifies the peers, which should speed up the
-            // failover (see `outage_targets`). Both cases share one limit, because without that
-            // notification the failover takes as long as after a power failure.
+            // Killing the owner should cause a faster failover than a power failure, because the
+            // crash monitor process notifies the peers (see `outage_targets`). Both cases still
+            // share one limit, because the failover is equally slow without that notification.
             ChaosCase::KillOwner | ChaosCase::PowerOff => {
                 PassCriteria { median_outage_limit: ms(200), max_outage_limit: ms(350), ..live }
             }
@@ -268,14 +268,15 @@ impl ChaosCase {
                 PassCriteria { median_loss_limit: Some(0), ..live }
             }
             ChaosCase::KillOwnerAfterBackendChange => ChaosCase::KillOwner.pass_criteria(cluster_type),
-            // The outage limits cover the time until the VIP moves: three unanswered probes of the
-            // service network, and then one second in which the other balancer must have better
-            // connectivity than the owner.
+            // These outage limits allow for the time until the VIP moves. First, three probes of
+            // the service network must fail. Then the other balancer must have better connectivity
+            // than the owner for one second.
             ChaosCase::DeadSwitchPort => {
                 PassCriteria { median_outage_limit: ms(3500), max_outage_limit: ms(4500), ..live }
             }
-            // The limits allow for two consecutive disk writes of 1.4 s each, and sometimes a third
-            // that was already in progress.
+            // These outage limits allow for two consecutive disk writes of 1.4 s each during the
+            // failover. Sometimes the failover also waits for a third write that was already in
+            // progress.
             ChaosCase::PowerOffSlowDisks => {
                 PassCriteria { median_outage_limit: ms(3000), max_outage_limit: ms(5000), ..live }
             }
@@ -324,13 +325,15 @@ impl ChaosCase {
                 | ChaosCase::SlowDisk
                 | ChaosCase::PowerOffSlowDisks
                 | ChaosCase::StoreCorrupt
-                // This case applies its configuration change through the witness.
+                // The `ClockSetBack` case needs a witness, because it applies its configuration
+                // change through the witness.
                 | ChaosCase::ClockSetBack
         );
         cluster_type == ClusterType::PairWithWitness || !needs_witness
     }
 
-    /// Returns whether the case changes the backends, so that they must be reset before each round.
+    /// Returns whether this chaos case changes the backend configuration. If so, the backends must
+    /// be reset before each round.
     pub fn changes_backends(self) -> bool {
         self == ChaosCase::KillOwnerAfterBackendChange
     }

@@ -32,7 +32,8 @@ const KILLED_NODE_DOWNTIME: Duration = Duration::from_millis(600);
 const PARTITION_DURATION: Duration = Duration::from_secs(2);
 /// How long a switch port drops all traffic. The VIP must have moved by then.
 const BLOCKED_PORT_DURATION: Duration = Duration::from_secs(5);
-/// Duration of the memory pressure, and the pause before a killed memory hog is restarted.
+/// How long the memory pressure lasts, and how long to wait before restarting the memory-consuming
+/// process after it was killed.
 const MEMORY_PRESSURE_DURATION: Duration = Duration::from_secs(2);
 const MEMORY_HOG_RESTART_DELAY: Duration = Duration::from_millis(100);
 /// How long disks are full or slow.
@@ -48,7 +49,8 @@ const ALL_DISKS_FSYNC_DELAY_MS: u32 = 700;
 const LINK_FLAP_COUNT: u32 = 6;
 const FLAP_DOWN_TIME: Duration = Duration::from_millis(150);
 const FLAP_UP_TIME: Duration = Duration::from_millis(350);
-/// First port for the extra service that cases add to change the configuration.
+/// Some chaos cases change the configuration by adding a service. This is the lowest port that the
+/// added service uses.
 const EXTRA_SERVICE_PORT: u16 = 8100;
 /// Maximum delay in milliseconds between starting `apply` and killing the leader.
 const MAX_KILL_DELAY_MS: u64 = 60;
@@ -138,9 +140,9 @@ impl CaseRun<'_> {
         witness.unwrap_or_else(|| self.other_balancer.clone())
     }
 
-    /// Leaves the fault in place for at least the duration `least`, or longer if the product needs
-    /// more time to react. Then waits until clients are served, unless the outage is expected to
-    /// last until the repair.
+    /// Leaves the fault in place for the duration `least` or for the load balancer's reaction time,
+    /// whichever is longer. Then waits until clients are served again. That second wait is skipped
+    /// if the outage is expected to last until the fault is repaired.
     fn wait_with_fault_active(&self, least: Duration) -> Result<()> {
         let until = self.injected_at + least.max(self.product_under_test.fault_reaction_time());
         std::thread::sleep(until.saturating_duration_since(Instant::now()));
@@ -335,8 +337,8 @@ impl CaseRun<'_> {
 
     fn rolling_restart(&mut self) -> Result<()> {
         let mut nodes = self.product_under_test.nodes();
-        // Restart the owner after the other balancer, so that the group moves to a node that has
-        // already been restarted.
+        // Restart the standby first and the owner second, so that the VIP group moves to a node
+        // that has already been restarted.
         nodes.retain(|n| *n != self.owner_before_fault && *n != self.other_balancer);
         nodes.insert(0, self.owner_before_fault.clone());
         nodes.insert(0, self.other_balancer.clone());
@@ -416,7 +418,8 @@ impl CaseRun<'_> {
         komainu_cluster(self.product_under_test)?
             .cli_expect_success(&cli_node, &["switchover", GROUP_NAME])?;
         self.wait_for_takeover()?;
-        // The old owner keeps forwarding for a grace period of one second.
+        // Wait longer than the one-second grace period in which the old owner keeps forwarding
+        // after a switchover.
         self.wait_with_fault_active(Duration::from_millis(1300))
     }
 
@@ -444,7 +447,8 @@ impl CaseRun<'_> {
     }
 
     fn kill_leader_in_apply(&mut self) -> Result<()> {
-        // Change the extra service's port, or remove the service, in every round.
+        // Make the configuration differ in every round: give the extra test service a new port, or
+        // omit it in every third round.
         let port = (!self.round_number.is_multiple_of(3))
             .then(|| EXTRA_SERVICE_PORT + (self.round_number % 100) as u16);
         let text = self.document(port)?.to_toml();
@@ -529,7 +533,8 @@ impl CaseRun<'_> {
             bail!("{node} never read the wall clock while it was set back");
         }
         self.non_fatal_observations.push(format!("the node read the wall clock {asked} times"));
-        // Correcting the clock is a second time jump, so keep observing.
+        // Keep observing the cluster, because correcting the wall clock makes the time jump a
+        // second time.
         self.wait_with_fault_active(WRONG_CLOCK_DURATION * 2)?;
         wait_for_same_config(komainu_cluster(self.product_under_test)?).map(drop)
     }

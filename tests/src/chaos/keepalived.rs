@@ -125,7 +125,8 @@ impl KeepalivedPair {
             // redirects.
             host.set_sysctl(&format!("ipv4/conf/{key}/send_redirects"), "0")?;
         }
-        // After a failover, conntrack must accept the other node's connections mid-stream.
+        // Relax TCP connection tracking, so that after a failover this node accepts packets of
+        // connections that were opened through the other node.
         host.set_sysctl("netfilter/nf_conntrack_tcp_be_liberal", "1")?;
         std::fs::write(dir.join("keepalived.conf"), self.keepalived_conf(name, priority, lines))?;
         std::fs::write(dir.join("conntrackd.conf"), self.conntrackd_conf(name, &dir))?;
@@ -277,8 +278,8 @@ impl ProductUnderTest for KeepalivedPair {
         for (name, _) in NODE_PRIORITIES {
             self.start_node(name)?;
         }
-        // Identify the master by its ARP replies. Wait a full takeover interval, so that a newly
-        // started backup has received advertisements.
+        // Identify the VRRP master by its ARP replies for the VIP. Observe for a full VRRP takeover
+        // time, so that a newly started backup has received advertisements.
         let vip = vip_and_snat_addresses()[0];
         let window = self.takeover_time();
         let watch = VipMonitor::start(&self.lab, &[vip], VIP_PROBE_INTERVAL)?;

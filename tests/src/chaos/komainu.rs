@@ -27,8 +27,9 @@ pub(crate) const HEALTH_CHECK_TOML: &str = "type = \"http\"\npath = \"/healthz\"
 /// change lasts. It is short so that rounds do not wait long, but longer than any pause on the
 /// measured connections.
 const TCP_IDLE_SETTING: &str = "tcp_idle_ms = 8000";
-/// Timeout for the Maglev table transition to end after a backend change. The test waits for the
-/// end before it measures connections, because during a transition the standby may lack some flows.
+/// Timeout for the transition from the old Maglev table to the new one after a backend change. The
+/// test measures connections only after the transition, because the standby may lack some flows
+/// until then.
 const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Number of backends per service. The lab has one more for cases that add a backend.
 const BACKENDS_PER_SERVICE: u8 = 3;
@@ -139,15 +140,16 @@ impl KomainuCluster {
         document
     }
 
-    /// Returns the configuration with all backends, including the spares.
+    /// Returns the cluster configuration with all backends, including the spare backends that chaos
+    /// cases can add.
     fn config_with_spare_backends(&self, port: Option<u16>) -> ClusterConfigBuilder {
         let health = if self.health_checks_enabled { HEALTH_CHECK_TOML } else { "type = \"none\"\n" };
         config_for_modes(&self.cluster.lab, &self.forwarding_modes, health, port)
     }
 }
 
-/// Returns a configuration with a TCP and a UDP service for each of `modes`, plus the service
-/// `extra` on `port` if given.
+/// Returns a cluster configuration with a TCP and a UDP service for each forwarding mode in
+/// `modes`. If `port` is given, a service named `extra` is added on that port.
 pub(crate) fn config_for_modes(
     lab: &Lab,
     modes: &[String],
@@ -242,8 +244,8 @@ impl ProductUnderTest for KomainuCluster {
         self.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
         let owner = self.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT)?;
         self.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
-        // Wait only briefly and ignore a timeout. If a lagging standby breaks connections, the
-        // results should show it.
+        // Wait briefly for the standby to receive the owner's flows, and ignore a timeout. If a
+        // lagging standby breaks connections, the test results should show it.
         let _ = self.cluster.wait_for_status(&owner, "the standby to catch up", STANDBY_SYNC_TIMEOUT, |s| {
             s.group(GROUP_NAME).is_some_and(|g| g.standby_lag_flows == 0)
         });
@@ -304,8 +306,8 @@ impl ProductUnderTest for KomainuCluster {
 
     fn revert_changes(&mut self) -> Result<()> {
         self.cluster.apply_config("lb1", &self.config_without_spare_backends(None))?;
-        // The applied configuration omits the administrative state, so drained backends stay
-        // drained. Enable them explicitly.
+        // Enable drained backends explicitly. Applying a configuration does not change a backend's
+        // administrative state.
         for service in self.cluster.status("lb1")?.services {
             for backend in service.backends.iter().filter(|b| b.admin != "enabled") {
                 let name = format!("{}/{}", service.name, backend.name);

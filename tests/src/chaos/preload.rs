@@ -20,9 +20,9 @@ const CLOCK_CONTROL_FILE: &str = "wall-clock";
 /// A library to load with `LD_PRELOAD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PreloadLibrary {
-    /// Delays `fsync`, `fdatasync` and `sync_file_range` by the value of the nearest
-    /// [`FSYNC_DELAY_FILE`] in the synced file's parent directories. There is no delay until that
-    /// file exists.
+    /// Delays `fsync`, `fdatasync` and `sync_file_range`. The library reads the delay from the
+    /// nearest [`FSYNC_DELAY_FILE`] in the parent directories of the synced file. Without such a
+    /// file, there is no delay.
     SlowFsync,
     /// Lets a [`WallClockControl`] shift `CLOCK_REALTIME`. Other clocks are unaffected.
     WallClock,

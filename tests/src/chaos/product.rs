@@ -73,7 +73,7 @@ pub trait ProductUnderTest {
     /// Fails if the state cannot be removed.
     fn clear_kernel_state(&mut self, node: &str) -> Result<()>;
 
-    /// Returns the minimum duration of a fault that makes this product react.
+    /// Returns how long a fault must last before the load balancer under test reacts to it.
     fn fault_reaction_time(&self) -> Duration;
 
     /// Returns whether an outage is expected to last until the fault is repaired.

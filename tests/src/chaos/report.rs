@@ -119,8 +119,8 @@ pub struct CaseResult {
     pub connections_by_mode: Vec<ConnectionTotals>,
     /// Longest time in a round in which two hosts answered for one address.
     pub two_owners_ms: u64,
-    /// Longest time for which two hosts kept answering for one address after the repair of a
-    /// network fault began.
+    /// The longest time that a split brain continued after the repair of a network fault began. In
+    /// a split brain, two hosts answer for the same address.
     #[serde(rename = "two_owners_after_ms")]
     pub two_owners_after_repair_ms: u64,
     /// Mean duration of a round, excluding the time to build the lab. Older results lack this
@@ -149,8 +149,8 @@ pub struct TestSubject {
 }
 
 impl CaseResult {
-    /// Summarises the rounds of `case`. `lane` is the data path that was in use, and `timed` says
-    /// whether outage limits are enforced.
+    /// Summarises all rounds of the chaos case `case`. `lane` names the data path that was in use.
+    /// Outage limits are enforced only if `timed` is true.
     pub fn new(
         case: ChaosCase,
         subject: &TestSubject,

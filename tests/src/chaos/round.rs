@@ -19,8 +19,8 @@ use crate::VIP_PROBE_INTERVAL;
 
 /// Number of datagrams that must be answered before the fault is injected.
 const WARM_UP_DATAGRAMS: u64 = 200;
-/// Interval between new TCP connections, and the timeout for each. A lost SYN is retransmitted
-/// after one second and again two seconds later.
+/// The interval at which the client opens new TCP connections, and its connect timeout. The timeout
+/// allows for SYN retransmissions after one and after three seconds.
 const NEW_CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
 const NEW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a long-lived connection exchanges a byte.

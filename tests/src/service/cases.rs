@@ -60,8 +60,8 @@ fn start_serving(test_env: &ServiceTestEnv) -> Result<()> {
 /// Installs and sets up a node from the package as described in `docs/install.md`, and removes it
 /// again.
 fn check_package_install(test_env: &mut ServiceTestEnv) -> Result<()> {
-    // Purging the package must leave the node configuration file and the link from the previous
-    // test case in place, and must print a message that says so.
+    // The previous test case left a node configuration file and a link behind. Purging the package
+    // must keep both, and must print a message that says so.
     let output_text = test_env.container.run_shell("apt-get purge --yes komainu 2>&1")?;
     ensure!(
         output_text.contains("left in place") && output_text.contains("rm -r /etc/komainu"),
@@ -75,8 +75,8 @@ fn check_package_install(test_env: &mut ServiceTestEnv) -> Result<()> {
     );
     let [state, enabled] =
         ["ActiveState", "UnitFileState"].map(|name| test_env.container.service_property(name));
-    // The package must not enable the service. A boot that waits for the network could otherwise
-    // start it during `komainu setup`.
+    // Installing the package must not enable the systemd service. Otherwise, a boot that is still
+    // waiting for the network could start the service during `komainu setup`.
     ensure!(
         state? == "inactive" && enabled? == "disabled",
         "the service must be inactive and disabled before the setup"
@@ -344,8 +344,8 @@ fn check_binary_upgrade(test_env: &mut ServiceTestEnv) -> Result<()> {
     test_env.wait_until_served().map(drop)
 }
 
-/// Regression test: under systemd 247 to 252.6, ProtectClock=yes blocked /dev/net/tun, because it
-/// implies the `DeviceAllow=char-rtc r` line used below.
+/// Regression test: under systemd 247 to 252.6, `ProtectClock=yes` blocked access to /dev/net/tun,
+/// because it implies `DeviceAllow=char-rtc r`. This test sets that line in a drop-in file.
 fn check_blocked_devices(test_env: &mut ServiceTestEnv) -> Result<()> {
     let allow_only = |lines: &str| -> Result<()> {
         test_env
@@ -362,7 +362,8 @@ fn check_blocked_devices(test_env: &mut ServiceTestEnv) -> Result<()> {
     );
     test_env.container.run_shell("systemctl stop komainu")?;
 
-    // Now also clear the unit's own `DeviceAllow` line.
+    // Repeat the test with an empty `DeviceAllow=` in the drop-in file, which clears the unit
+    // file's own list of allowed devices.
     allow_only("DeviceAllow=\n")?;
     let (check_passed, found) = test_env.run_komainu_check()?;
     ensure!(check_passed && found.contains("/dev/net/tun"), "check: {found}");

@@ -47,8 +47,8 @@ pub struct Container {
 }
 
 impl Container {
-    /// Boots a container from `tree`. The tree is not modified, because changes go to an overlay in
-    /// `directory`.
+    /// Boots a container from the root file system `tree`. All writes go to an overlay in
+    /// `directory`, so `tree` is not modified.
     ///
     /// # Errors
     /// Fails if the overlay cannot be mounted or the container does not boot.

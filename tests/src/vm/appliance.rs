@@ -70,8 +70,9 @@ impl Appliance {
         Ok(Appliance { ssh_host: ssh_host.clone(), dir: dir.to_owned(), package, disk_images: images })
     }
 
-    /// Creates the disks for the VM that replaces `host`: a copy-on-write overlay on the image with
-    /// index `image`, and a cloud-init seed disk. cloud-init runs `command` on the first boot.
+    /// Creates two disks for the VM that replaces `host`: a copy-on-write root disk and a
+    /// cloud-init seed disk. `image` is the index of the base disk image. cloud-init runs `command`
+    /// on the first boot.
     ///
     /// # Errors
     /// Fails if a tool is missing or fails.

@@ -35,8 +35,8 @@ const BENCHMARKED_FORWARDERS: [&str; 10] = [
 ];
 /// One CPU forwards the packets. The other runs the benchmark itself and background work.
 const CPU_COUNT: u32 = 2;
-/// The VM's memory size. It must be enough for all data paths of one benchmark, because they exist
-/// at the same time.
+/// The VM's memory size. It must fit all data paths that one benchmark compares, because they run
+/// side by side.
 const MEMORY_MIB: u32 = 3072;
 /// The start script prints this text, followed by the exit status of `bench`.
 const EXIT_STATUS_LINE_PREFIX: &str = "bench exited with status ";
@@ -91,7 +91,8 @@ pub fn run_in_vm(bench: &Path, kernel: &Kernel, accelerator: Accelerator, runs: 
     Ok(format!("{setup}, {CPU_COUNT} CPUs, {kernel_name}.\n\n{table}"))
 }
 
-/// Returns the VM's start script. It loads IPVS again, because `init` passes no module parameters.
+/// Returns the VM's start script. The script reloads the IPVS kernel module to set its connection
+/// table size, because `init` loads modules without parameters.
 fn render_start_script(results: &[String], runs: u32) -> String {
     format!(
         "rmmod ip_vs_rr ip_vs\n\

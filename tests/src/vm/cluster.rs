@@ -35,12 +35,13 @@ const WITNESS_NODE_NAME: &str = "wit";
 /// Timeout for the cluster to form or to recover from a fault. An emulated Debian VM takes minutes
 /// to boot.
 const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(400);
-/// Timeout for Maglev table transitions to end. Afterwards, fewer flows have to be synchronised to
-/// the standby, because some are tracked only during a transition. The test continues after a
-/// timeout, because on a busy host a failed health check can start a new transition at any time.
+/// How long to wait for the transition from an old Maglev table to a new one. Some flows are
+/// tracked only during a transition, so waiting leaves fewer flows to synchronise to the standby. A
+/// timeout is not an error, because on a busy host a failed health check can start a new transition
+/// at any time.
 const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Directory for a node's admin socket, next to its configuration file. Its contents do not survive
-/// a reboot.
+/// Name of the directory that contains a node's admin socket. It is next to the node's
+/// configuration file, and its contents do not survive a reboot.
 const RUN_DIR: &str = "run";
 /// Port of the VMs' metrics endpoint.
 const METRICS_PORT: u16 = 7802;
@@ -160,8 +161,9 @@ impl VmCluster {
         Ok(())
     }
 
-    /// Boots VMs from the images in `made` and sets them up as the manual describes: cloud-init
-    /// runs `komainu setup` on the first, and the other nodes use its join codes.
+    /// Boots the VMs from the disk images in the directory `made`, and sets them up as the manual
+    /// describes. cloud-init runs `komainu setup` on the first VM. The other nodes join with the
+    /// join codes that this command prints.
     fn set_up_from_images(&mut self, setup: &VmClusterSetup, made: &Path) -> Result<()> {
         let appliance = Appliance::new(made, self.lab().host(WITNESS_NODE_NAME), self.lab().dir())?;
         let [lb1, lb2] = BALANCER_NAMES.map(|name| self.lab().host(name).clone());

@@ -25,15 +25,16 @@ pub struct VmInterface {
 /// # Errors
 /// Fails if the kernel does not support TAP devices or `ip` is missing.
 pub fn create_tap_bridges(host: &Host) -> Result<Vec<VmInterface>> {
-    // Disable IPv6 on the host, so that only the VM sends from this port.
+    // Disable IPv6 in the lab host's namespace, so that only the VM sends packets through the
+    // bridged interfaces.
     host.set_sysctl("ipv6/conf/all/disable_ipv6", "1")?;
     host.set_sysctl("ipv6/conf/default/disable_ipv6", "1")?;
     let mut batch = String::new();
     let mut cards = Vec::new();
     for link in host.interfaces() {
         let (port, bridge, tap) = (&link.name, format!("br.{}", link.name), format!("tap.{}", link.name));
-        // A bridge does not forward frames addressed to its own ports, so the port needs a
-        // different MAC address from the VM.
+        // Give the bridge port a MAC address that differs from the VM's. Otherwise the bridge would
+        // deliver the VM's frames locally instead of forwarding them.
         let [_, _, _, _, segment, number] = link.mac;
         let spare = mac_string([0x02, 0x6b, 0x6d, 0xff, segment, number]);
         batch += &format!(

@@ -34,9 +34,9 @@ pub enum Accelerator {
 }
 
 impl Accelerator {
-    /// Returns KVM if it can boot `kernel`, otherwise emulation. KVM without CPU support (`vmx`,
-    /// `svm`) runs only specially built kernels, and nested KVM may open successfully but then fail
-    /// to run anything.
+    /// Returns KVM if a trial boot of `kernel` succeeds, and software emulation otherwise. Opening
+    /// `/dev/kvm` is not a sufficient test. Without the CPU flag `vmx` or `svm`, KVM runs only
+    /// specially built kernels, and nested KVM may fail to run anything.
     pub fn detect(kernel: &Path) -> Accelerator {
         let flags = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let supported = flags.split_whitespace().any(|flag| flag == "vmx" || flag == "svm");
@@ -170,8 +170,8 @@ impl VirtualMachine {
             // Do not reboot after a kernel panic, so that the console log ends with the reason.
             let mut arguments = "console=ttyS0 loglevel=4 panic=0".to_owned();
             if self.cpu_count > 1 {
-                // The kernel may distrust the TSCs of several emulated CPUs, and would then read an
-                // emulated timer device for every timestamp.
+                // Declare the TSC reliable. With several emulated CPUs, the guest kernel may
+                // otherwise reject the TSC and read an emulated timer device for every timestamp.
                 arguments += " tsc=reliable";
             }
             command.args(["-append", &arguments]);

@@ -39,8 +39,9 @@ pub struct PacketRecorder {
 }
 
 impl PacketRecorder {
-    /// Records each packet that one of `hosts` sends to or from one of `addresses`. A host's own
-    /// traffic is excluded, because a standby probes the VIPs as a client.
+    /// Starts capturing the packets that `hosts` send with one of `addresses` as source or
+    /// destination. Traffic of the hosts themselves is excluded, because a standby balancer sends
+    /// its own probes to the VIPs.
     ///
     /// # Errors
     /// Fails if a raw socket cannot be opened.

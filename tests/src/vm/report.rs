@@ -20,8 +20,8 @@ pub struct Report {
     /// How the VMs were run: `KVM` or `emulation`.
     #[serde(rename = "machines")]
     pub accelerator: &'static str,
-    /// Lease duration in milliseconds. A resumed VM may keep acting as the owner for up to this
-    /// long, because its clock was paused too.
+    /// Lease duration in milliseconds. After a pause, a VM may keep acting as the VIP owner for up
+    /// to this long, because its clock was paused too.
     pub lease_ms: u64,
     /// The results of all rounds.
     pub rounds: Vec<RoundResult>,

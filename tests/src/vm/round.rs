@@ -24,8 +24,8 @@ const WARM_UP_DATAGRAMS: u64 = 200;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the old owner is observed after it resumes. This spans many leases.
 const OLD_OWNER_OBSERVATION_TIME: Duration = Duration::from_secs(3);
-/// Interval at which a long-lived connection exchanges a byte, and the timeouts for opening all
-/// connections and for their liveness check.
+/// Settings for the long-lived TCP connections: the interval between one-byte echo requests, the
+/// timeout for opening all connections, and the timeout for checking that they are alive.
 const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +35,8 @@ const HEARTBEATS_PER_LEASE: u32 = 4;
 const DEFAULT_PROFILE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of the old owner's frames that are listed individually.
 const MAX_REPORTED_STALE_FRAMES: usize = 2000;
-/// The host whose neighbour entry for the VIP keeps pointing at the old owner.
+/// The name of the client host that keeps a stale ARP entry for the VIP. The entry points at the
+/// old owner.
 const STALE_ARP_CLIENT: &str = "watch";
 
 /// The stale frames that the old owner sent for the group's addresses after it resumed, while
@@ -106,19 +107,19 @@ pub struct RoundResult {
     /// The stale frames that the old owner sent after it resumed.
     #[serde(rename = "stale")]
     pub stale_traffic: StaleTraffic,
-    /// Milliseconds from the old owner's last stale ARP or NDP reply until the new owner announced
-    /// the address again. During that time, a client that received the stale reply sends to the
-    /// wrong node. `None` if there was no stale reply or no announcement.
+    /// The time in milliseconds from the old owner's last stale ARP or NDP reply to the new owner's
+    /// next announcement of the address. Until that announcement, a client that received the stale
+    /// reply sends to the wrong node. `None` if there was no stale reply or no announcement.
     #[serde(rename = "corrected_ms")]
     pub reannounced_after_ms: Option<u64>,
-    /// Whether the owner changed again afterwards. The old owner's frames may then be legitimate,
-    /// so only [`RoundResult::two_owners_ms`] is checked.
+    /// Whether the VIP moved again after the failover. If so, frames from the old owner may be
+    /// legitimate, and only [`RoundResult::two_owners_ms`] is checked.
     #[serde(rename = "moved_again")]
     pub owner_changed_again: bool,
     /// Time in which two nodes claimed one address, in ms.
     pub two_owners_ms: u64,
-    /// Longest outage in milliseconds, for a client that sends one datagram per millisecond. The
-    /// client's interval is scaled with the lease.
+    /// The longest outage that the UDP client saw, in milliseconds. The client sends one datagram
+    /// per millisecond, or proportionally fewer if the lease is longer than the default.
     pub gap_ms: u64,
     /// Number of datagrams that this client lost.
     pub lost: u64,
@@ -174,8 +175,8 @@ impl RoundRunner {
         round
     }
 
-    /// Scales a client's send interval by the same factor as the lease, because an emulated VM
-    /// forwards correspondingly less.
+    /// Lengthens a client's send interval by the ratio of the configured lease to the default
+    /// lease. Emulated VMs need longer leases, and they forward correspondingly fewer packets.
     fn scale_interval_to_lease(&self, interval: Duration) -> Duration {
         interval.mul_f64((self.lease_duration.as_secs_f64() / DEFAULT_LEASE.as_secs_f64()).max(1.0))
     }
@@ -302,8 +303,8 @@ impl RoundRunner {
                 sleep(self.pause_duration.saturating_sub(fault.elapsed()));
                 cluster.machine(owner).resume()?
             }
-            // Use the time of the fault as the resume time, because a reset or an upgrade never
-            // stops the VM. After a reset it runs its firmware.
+            // A reset or an upgrade never pauses the VM, so use the time of the fault as its resume
+            // time. After a reset, the VM keeps running in its firmware.
             VmCase::Reset | VmCase::Upgrade => fault,
             VmCase::PowerOff => {
                 cluster.machine(owner).start()?;
@@ -368,9 +369,10 @@ impl StaleTraffic {
 }
 
 impl RoundResult {
-    /// Checks the round's results. `unnoticed` is how long a resumed VM may keep acting as the
-    /// owner. The VM's clocks were paused too, so it learns of the pause only from the next
-    /// heartbeat, after it has processed the frames queued in its interface.
+    /// Checks the results of this round against the limits. `unnoticed` is how long a resumed VM
+    /// may keep acting as the VIP owner. Its clocks were paused too, so it notices the pause only
+    /// at the next heartbeat. By then it has processed the frames that were queued in its
+    /// interface.
     fn check_limits(&mut self, unnoticed: Duration) {
         let unnoticed_ms = unnoticed.as_secs_f64() * 1e3;
         if let (false, Some(last)) = (self.owner_changed_again, self.stale_traffic.last_frame_ms)

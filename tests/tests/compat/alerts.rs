@@ -15,8 +15,8 @@ use super::upgrade::binary_for_replication_format;
 
 const WEBHOOK_PORT: u16 = 8099;
 const ONE_DAY: Duration = Duration::from_secs(86_400);
-/// Timeout for an alert message. It exceeds the minimum interval between two messages plus all
-/// delays before a message is sent.
+/// How long the test waits for an alert message. This is longer than the minimum interval between
+/// alert messages plus all delays before sending.
 const ALERT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a plain HTTP webhook on the loopback interface of each balancer. Returns the alerts that
@@ -59,7 +59,8 @@ fn add_expiring_certificate(bed: &TestBed, name: &str) {
         .unwrap();
 }
 
-/// Raises a new alert and waits for it. All earlier alerts arrive before it or in the same message.
+/// Waits until all pending alerts have arrived. To do so, it raises one more alert as a marker,
+/// which cannot arrive before the earlier alerts.
 fn flush_alerts(bed: &TestBed, alerts: &Receiver<Value>, marker: &str, seen: &mut Vec<String>) {
     add_expiring_certificate(bed, marker);
     while !seen.iter().any(|alert| alert.contains(marker)) {
@@ -73,9 +74,9 @@ fn flush_alerts(bed: &TestBed, alerts: &Receiver<Value>, marker: &str, seen: &mu
     }
 }
 
-/// Tests alerts in two stages of a rolling upgrade. First, a 0.4.0 node sends the alerts, based on
-/// the warnings of upgraded nodes. Then an upgraded node sends them, based on the alert state that
-/// 0.4.0 stored.
+/// Tests alerts in two stages of a rolling upgrade from 0.4.0. In the first stage, a 0.4.0 node
+/// sends alerts for the warnings that upgraded nodes report. In the second stage, an upgraded node
+/// sends alerts and uses the alert state that 0.4.0 stored.
 ///
 /// CI does not build 0.4.0, so run this test with `make upgrade-test`.
 #[test]

@@ -23,7 +23,8 @@ fn node_removed_while_down_shows_a_warning_and_can_rejoin() {
     let own = status.cluster.members.iter().find(|m| m.name == gone).unwrap();
     assert!(!own.voter && status.owner(GROUP_NAME) != Some(&*gone), "{status:?}");
 
-    // Both warnings suggest the same command, and that command works.
+    // The cluster's warning and the removed node's warning must suggest the same `komainu node
+    // join` command, and that command must work.
     let command = |notice: &str| {
         let quoted = notice.split('`').find(|part| part.starts_with("komainu node join"));
         quoted.unwrap().strip_prefix("komainu ").unwrap().to_owned()

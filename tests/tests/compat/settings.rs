@@ -38,9 +38,9 @@ fn new_setting_is_rejected_until_every_node_is_upgraded() {
     bed.cluster.try_apply_config("lb1", &known).unwrap().require_success("apply").unwrap();
 }
 
-/// Regression test: new settings were replicated as if release 0.3.0 could read them. Nodes of
-/// 0.3.0 then stopped when a balancer was drained, ignored `announce`, and rejected `vips` although
-/// the other nodes applied it.
+/// Regression test: the cluster replicated new settings to 0.3.0 nodes, which could not read them.
+/// Those nodes stopped when a balancer was drained. They also ignored the setting `announce`, and
+/// rejected the setting `vips` while the other nodes applied it.
 #[test]
 fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
     let Some(old) = binary_for_replication_format("4") else { return };

@@ -136,9 +136,9 @@ fn upgrade_and_downgrade(old: PathBuf) {
     assert!(services.iter().any(|s| s.name == "extra"), "the service added during the upgrade was lost");
 }
 
-/// The standby must accept flows and the crash notification (death notice) from an owner that runs
-/// a different release. The killed node then restarts with the other release, and must take over
-/// the state that its previous daemon left in the kernel.
+/// Tests a failover between nodes that run different releases. The standby must accept the owner's
+/// synchronised flows and its crash notification. The killed node then restarts with the other
+/// release, and must take over the kernel state of its previous daemon.
 #[test]
 fn connections_survive_a_failover_between_different_releases() {
     released_binaries().into_iter().for_each(kill_each_owner_in_turn);

@@ -37,15 +37,16 @@ fn drain_add_and_fail_backends(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
         "{on_drained} of {ESTABLISHED_FLOW_COUNT} flows on one of {BACKEND_COUNT}"
     );
 
-    // Drain the backend: its weight becomes 0 and a transition from the previous Maglev table
-    // starts. No flow moves, not even a flow of the drained backend.
+    // Drain the backend by setting its weight to 0. This starts a transition from the old Maglev
+    // table to a new one. Every established flow must keep its backend, including the flows of the
+    // drained backend.
     let drained = usize::from(DRAINED_BACKEND - 1);
     backends[drained].weight = 0;
     path.install_plan(&backends);
     let up = path.punted_frames();
     assert_no_flow_moves(&mut path, "drained", &flow_backends, &[]);
-    // The eBPF program passes to user space only the flows that must be tracked during the Maglev
-    // table transition.
+    // While the old and the new Maglev table are both in use, the eBPF program must pass only the
+    // flows that need connection tracking to user space.
     let up = path.punted_frames() - up;
     assert!(
         up < u64::from(ESTABLISHED_FLOW_COUNT) / 10,
@@ -58,8 +59,8 @@ fn drain_add_and_fail_backends(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
     }
     assert_no_flow_moves(&mut path, "drained, with new flows", &flow_backends, &[]);
 
-    // The Maglev table transition ends before the drain deadline. The drained backend keeps only
-    // its existing flows.
+    // End the transition to the new Maglev table while the backend is still draining. The drained
+    // backend keeps only its existing flows.
     backends[drained].previous_maglev_weight = 0;
     path.install_plan(&backends);
     assert_no_flow_moves(&mut path, "settled", &flow_backends, &[]);

@@ -145,8 +145,9 @@ fn lease_expires_at_the_exact_nanosecond() {
     }
 }
 
-/// A paused machine resumes with a stale clock reading, and its tick counter advances only some
-/// time later.
+/// When a paused machine resumes, the eBPF program's cached timestamp is stale, and the kernel's
+/// tick counter advances only some time later. The program may forward only a few frames under the
+/// expired lease.
 #[test]
 fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
     // Each CPU caches its own clock reading, so pin this thread to one CPU.
@@ -169,8 +170,8 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
             let left = (0..100).filter(|_| bed.forwards_test_frame()).count();
             worst = worst.max(left);
         }
-        // Check the round that forwarded the most frames, because a timer tick during a round makes
-        // the program stop forwarding earlier.
+        // Check the maximum number of forwarded frames over all attempts. In any single attempt, a
+        // timer tick can make the eBPF program stop forwarding earlier.
         assert_eq!(worst, FRAMES_PER_CLOCK_READING, "{hook:?}");
         // With a maximum clock age of 0, the eBPF program reads the clock for every packet, so it
         // forwards no frame after the lease has expired.

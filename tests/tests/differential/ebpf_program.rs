@@ -91,7 +91,8 @@ fn flow_table_grows_up_to_its_limit() {
     assert!(!maps.remove_flow(&key(7), Some(&name(7))));
     put(MAX_FLOWS).unwrap();
     assert!(maps.release_reply_tuple(&name(8)) && maps.flow(&key(8)).is_none());
-    // A NAT tuple can be reserved only once. The flow that reserved it can then be inserted.
+    // Reserving the same NAT reply tuple twice must fail. The flow that holds the reservation can
+    // still be inserted.
     assert!(maps.reserve_reply_tuple(&name(8)).unwrap() && !maps.reserve_reply_tuple(&name(8)).unwrap());
     assert!(maps.flow_by_reply_tuple(&name(8)).is_some_and(|flow| flow.service == abi::NOBODY));
     put(8).unwrap();
@@ -197,8 +198,8 @@ fn ebpf_flow_state_transitions_match_the_engine() {
             }
         }
     }
-    // Check that every combination was tested. The states SynSent, Closing and Closed have three
-    // flag bits each, and Established has four. The state Udp also has four, but only one kind of
-    // packet.
+    // Check that the test covered every combination of flow state, flag bits and packet type.
+    // SynSent, Closing and Closed have three flag bits each, and Established has four. Udp also has
+    // four flag bits, but only one kind of packet.
     assert_eq!(steps, (3 * 8 + 16) * 16 + 16 * 2);
 }

@@ -17,8 +17,8 @@ const RESET_FLOW_EXPIRY_WAIT: Duration = Duration::from_secs(60);
 /// A duration after which a flow that both sides have closed has expired.
 const CLOSED_FLOW_EXPIRY_WAIT: Duration = Duration::from_secs(64);
 
-/// Opens connections until nearly all have a flow cache entry. Returns the first packet of each, as
-/// the backend received it.
+/// Opens connections until nearly all of them are in the eBPF flow cache. Returns the data path,
+/// and each connection's first packet as it was forwarded to the backend.
 fn open_cached_flows(hook: Hook, protocol: Protocol) -> (TestDataPath, Vec<Vec<u8>>) {
     let mut path = TestDataPath::with_protocol(Some(hook), Mode::Nat, protocol, 1 << 14);
     path.install_plan(&[1, 2, 3].map(healthy_backend));
@@ -123,8 +123,8 @@ fn cached_flow_expires_shortly_after_its_idle_timeout() {
     }
 }
 
-/// The SNAT address is normally derived from the service's list of addresses, but an existing flow
-/// must keep its address.
+/// A flow's SNAT address is normally derived from the service's list of SNAT addresses. When that
+/// list changes, existing flows must keep their address.
 #[test]
 fn flows_keep_their_snat_address_when_the_snat_addresses_change() {
     for hook in EBPF_HOOKS {

@@ -90,9 +90,9 @@ fn reused_client_port_opens_a_new_connection_immediately() {
 #[test]
 fn snat_ports_are_unique_and_are_released() {
     for hook in EBPF_HOOKS {
-        // This many flows exhaust the lower SNAT port range, so the user-space engine also
-        // allocates from the upper range. The eBPF program and the engine must see each other's
-        // allocations.
+        // Use enough flows to exhaust the lower of the two SNAT port ranges, so that the user-space
+        // engine allocates from the upper range too. The engine and the eBPF program must not
+        // allocate the same port.
         const FLOW_COUNT: u32 = 51_000;
         let mut path = tcp_data_path(hook, 1, 1 << 17);
         for flow in 0..FLOW_COUNT {
@@ -143,8 +143,8 @@ fn no_flow_update_is_lost_while_the_table_grows() {
             open_and_close_connection(&mut path, 2 * FLOWS_PER_BATCH + flow, true);
         }
         path.start_flow_table_growth();
-        // Perform each kind of operation both before and after the affected flow has been copied to
-        // the larger table.
+        // While the flow table grows, flows are copied to the larger table step by step. Test each
+        // flow operation both on flows that have been copied and on flows that have not.
         let (mut step, mut new) = (0, 100_000);
         let mut ended = BTreeSet::new();
         loop {
@@ -287,8 +287,8 @@ fn syn_flood_neither_fills_the_maps_nor_blocks_other_clients() {
 #[test]
 fn closed_connections_are_evicted_from_a_full_table() {
     for hook in EBPF_HOOKS {
-        // A flow table capacity well below a power of two. Near a power of two, the hash table
-        // reaches its maximum load factor, and one insertion in 100,000 fails.
+        // This capacity is well below a power of two on purpose. Near a power of two, the flow hash
+        // table reaches its maximum load factor, and one insertion in 100,000 fails.
         const FLOW_TABLE_CAPACITY: usize = 10_000;
         let mut path = tcp_data_path(hook, 3, FLOW_TABLE_CAPACITY);
         path.connect(0);
@@ -352,8 +352,9 @@ fn unanswered_udp_flows_can_use_all_snat_ports() {
         let different: BTreeSet<(u32, SocketAddr)> = path.snat_bindings().into_iter().collect();
         assert_eq!(different.len(), FLOW_COUNT as usize, "{hook:?}: a SNAT port was allocated twice");
         let up = path.punted_frames();
-        // Allow the eBPF program to create slightly fewer flows than its half-open limit. It passes
-        // a flow to user space if the first SNAT ports that it tries are in use.
+        // The eBPF program may create slightly fewer flows than its limit on half-open flows
+        // allows. The reason is that it passes a new flow to user space if the first SNAT ports
+        // that it tries are in use.
         let made = u64::from(FLOW_COUNT) - up;
         assert!(made + 100 > MAX_HALF_OPEN as u64, "{hook:?}: the program created only {made} flows");
         path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);

@@ -21,8 +21,9 @@ pub fn random_service(rng: &mut Rng, id: u8) -> ServiceSpec {
         persistent: false,
         backends,
     };
-    // Reuse the random byte `dead_backend` to enable the rarer settings. The dead backend policy
-    // depends only on that byte modulo the number of policies.
+    // Enable the rarer settings `track_tcp` and `persistent` based on the random byte
+    // `dead_backend`. The byte can be reused, because the policy for dead backends depends only on
+    // its value modulo the number of policies.
     ServiceSpec { track_tcp: spec.dead_backend < 30, persistent: spec.dead_backend >= 232, ..spec }
 }
 

@@ -35,7 +35,8 @@ use crate::slow_path_rules::{self, SlowPathFrameContext};
 
 /// Capacity of the flow table. It is small so that flows evict each other.
 const MAX_FLOWS: usize = 64;
-/// The maximum number of per-backend state entries that one scenario uses in the eBPF maps.
+/// The eBPF maps have one state entry per backend. One test scenario uses at most this many
+/// entries.
 const MAX_BACKEND_STATE_ENTRIES: u32 = 1024;
 const FLOW_ESTIMATE_WINDOW_NS: u64 = 3_000_000_000;
 
@@ -64,9 +65,9 @@ pub struct Simulation {
     initial_ebpf_counters: Tally,
     /// The maximum age of the eBPF program's cached clock readings, in nanoseconds.
     max_cached_clock_age_ns: u64,
-    /// Until this time (in nanoseconds), the eBPF program and the user-space engine may estimate
-    /// different numbers of active flows, because their clock readings fell into different counting
-    /// intervals.
+    /// Until this time, in nanoseconds, the active flow counts of the eBPF program and the
+    /// user-space engine may differ. Both estimate the count per time window, and their clock
+    /// readings fell into different windows.
     flow_counts_may_differ_until_ns: u64,
     /// The number of flow cache entries at the end of each scenario, summed over all scenarios.
     flow_cache_entry_total: usize,
@@ -143,7 +144,8 @@ impl Simulation {
     /// Starts a new scenario, with no flows and new random services.
     pub fn begin_scenario(&mut self, seed: u64, rng: &mut Rng) {
         (self.seed, self.frame_count) = (seed, 0);
-        // Sometimes simulate a machine on which the age of a cached clock reading is unknown.
+        // In a quarter of the scenarios, disable the eBPF program's timestamp cache. This simulates
+        // a machine on which the age of a cached timestamp is unknown.
         self.maps.set_max_cached_clock_age(if rng.one_in_n_chance(4) {
             0
         } else {
@@ -613,8 +615,9 @@ impl Simulation {
         self.check_flow_lookup_filters(now);
     }
 
-    /// Asserts that each service's flow lookup filter, which tells the eBPF program whether a flow
-    /// may be tracked, matches all tracked flows and has few false positives.
+    /// Checks each service's flow lookup filter, which lets the eBPF program skip the flow table
+    /// lookup for untracked flows. The filter must match every tracked flow and have few false
+    /// positives.
     fn check_flow_lookup_filters(&self, now: BootTime) {
         let tables = self.slow_path_engine.forwarding_tables();
         for (index, service) in (0..).zip(tables.services()) {
@@ -660,7 +663,7 @@ impl Simulation {
             let of_kind = self.outcome_counts.iter().filter(|(o, _)| o.starts_with(outcome));
             of_kind.map(|(_, n)| n).sum::<u64>()
         };
-        // The minimum number of cases per thousand, by outcome.
+        // For each outcome, the minimum number of frames per thousand that must have that outcome.
         let least = [
             ("leave", 150),
             ("leave request Dsr", 20),

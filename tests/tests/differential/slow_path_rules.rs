@@ -77,9 +77,9 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
         Punt::Ttl => facts.drop_reasons.contains(&Reason::TtlExceeded),
         Punt::TooBig => facts.drop_reasons.contains(&Reason::TooBig),
         Punt::Neighbour => facts.next_hop_unresolved,
-        // If the eBPF program maintains the flow's state, it may pass only one kind of packet to
-        // user space: a SYN that reuses the tuple of a closing flow which the program cannot
-        // recreate in place.
+        // For a flow that is offloaded to eBPF, only one kind of packet may be passed to user
+        // space. It is a SYN that reuses the tuple of a closing flow, when the eBPF program cannot
+        // recreate that flow in place.
         Punt::Segment => {
             facts.is_tracked
                 && !lacks_tcp_control_flags(ip)

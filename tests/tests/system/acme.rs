@@ -189,7 +189,8 @@ fn invalid_acme_orders_and_accounts_are_rejected_with_advice() {
     let many: Vec<&str> = ["order", "shop"].into_iter().chain(many.iter().map(String::as_str)).collect();
     refused(&many, &["101 hosts", "several certificates"]);
 
-    // No order is sent to the CA until a service makes the host reachable for validation.
+    // The cluster must not send the ACME order to the CA until an HTTP service serves the host
+    // name, because validation needs that service.
     let output_text = site.order_certificate(&["--host", SITE_HOST_NAME]);
     assert!(
         output_text.contains(&format!("no service in mode http has the host {SITE_HOST_NAME}")),
@@ -360,7 +361,8 @@ fn backup_restores_the_acme_account_and_orders() {
     site.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let restore = [&["backup", "restore", &file, "--cluster-only"], &secret[..]].concat();
     site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
-    // The restore consists of several changes, and lb2 may not have applied all of them yet.
+    // Restoring a backup makes several configuration changes. Wait, because `lb2` may not have
+    // applied all of them yet.
     site.wait_for_listed_certificate("lb2", &format!("the restored certificate {before}"), |c| *c == before);
     assert_eq!(site.wait_for_certificate_other_than(&[]), first);
     assert_eq!(

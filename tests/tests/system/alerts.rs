@@ -124,7 +124,8 @@ fn failover_alert_is_sent_once_even_if_another_receiver_hangs() {
         "the group's owner changed unexpectedly"
     );
     drop(silent);
-    // A different node sends the alerts now, and it must not repeat alerts that were already sent.
+    // After the failover, a different node sends the alerts. It must not repeat alerts that were
+    // already sent.
     alerts.extend(messages.try_iter().flat_map(|message| alerts_in_message(&message)));
     for key in expected {
         assert_eq!(matching_alerts(&alerts, key).len(), 1, "{alerts:#?}");

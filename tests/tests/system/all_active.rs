@@ -77,8 +77,9 @@ fn document_with_vips(bed: &TestBed, servers: usize, vips: &[IpAddr]) -> Cluster
 }
 
 impl EcmpFixture {
-    /// Starts `balancers` active balancers and prepares one more that has not joined yet. Opens
-    /// `held` connections per mode, half of them before a change of backends.
+    /// Starts a cluster with `balancers` active balancers, and prepares a spare balancer that can
+    /// join later. Opens `held` long-lived connections per forwarding mode: half before a backend
+    /// change and half after it.
     fn start(machine: MachineUsage, balancers: u8, held: usize) -> EcmpFixture {
         let sizes = StandardTopology {
             service_segment_backend_count: 4,
@@ -201,8 +202,8 @@ impl EcmpFixture {
         String::from_utf8(shown).unwrap().matches("via ").count()
     }
 
-    /// Runs `event` and asserts that no existing connection breaks and no new connection fails.
-    /// Then restarts every balancer that the event removed.
+    /// Calls `event` to inject a fault or change the cluster. Asserts that no existing connection
+    /// breaks and no new connection fails. Finally restarts every balancer that `event` removed.
     fn assert_connections_survive(
         &mut self,
         what: &str,

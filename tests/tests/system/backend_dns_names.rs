@@ -89,11 +89,13 @@ fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve(
     bed.cluster.try_apply_config("lb1", &alone).unwrap().require_success("apply").unwrap();
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision.to_string();
     wait_for_backend_address(&bed, "old", first);
-    // Applying the configuration again changes nothing, even if the name has gained addresses.
+    // Applying the same configuration again must change nothing, even if the backend's DNS name now
+    // resolves to more addresses.
     resolve_to(&[second, first]);
     let again = bed.cluster.try_apply_config("lb2", &alone).unwrap().require_success("apply").unwrap();
     assert!(again.stdout.contains("nothing"), "{again:?}");
-    // Regression test: a new backend listed before an existing one took over its address.
+    // Regression test: two backends shared a DNS name, and the new one took the existing backend's
+    // IP address because it was listed first.
     let both = document(&[("new", second), ("old", first)]);
     bed.cluster.try_apply_config("lb1", &both).unwrap().require_success("apply").unwrap();
     wait_for_backend_address(&bed, "new", second);

@@ -82,8 +82,8 @@ fn backend_that_returns_503_is_down_and_status_shows_the_reason() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     bed.backends["be1"].set_healthy(false);
     bed.cluster.wait_for_backend_health("web", "be1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    // Wait for the expected failure reason. Each node shows the result of its own latest health
-    // check, which may have timed out or run before the failure.
+    // Wait until the status shows HTTP 503 as the failure reason. Each node shows the result of its
+    // own latest health check, which may have timed out or run before the backend failed.
     let shows_reason = |s: &Status| s.backend("web", "be1").is_some_and(|b| b.reason.contains("503"));
     bed.cluster
         .wait_for_status("lb2", "the reason to name status 503", CLUSTER_STATE_WAIT_TIMEOUT, shows_reason)
@@ -138,8 +138,8 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
             if report.iter().all(|c| c.backend != "be3") { Ok(()) } else { Err(format!("{report:?}")) }
         };
         wait_for("new connections to avoid be3", CLUSTER_STATE_WAIT_TIMEOUT, spared).unwrap();
-        // Once the drain has taken effect, new connections must avoid the backend on the first
-        // attempt.
+        // The drain has now taken effect, so check again without retries that new connections avoid
+        // the drained backend.
         spared().unwrap();
     };
     drained(&bed);

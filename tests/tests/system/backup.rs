@@ -79,7 +79,8 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
         })
         .unwrap();
     assert_eq!(body(&bed.cluster.cli_expect_success("wit", &["export"]).unwrap().stdout), body(&exported));
-    // Restore the users, which no configuration file contains. The active configuration is kept.
+    // Restore the user accounts from the backup, because no configuration file contains them. This
+    // restore keeps the active cluster configuration.
     let socket = format!("unix:{}", path("lb1/run/admin.sock"));
     restore(&bed, &passphrase, &["--cluster-only", "--node", &socket])
         .require_success("backup restore")

@@ -95,10 +95,10 @@ fn slow_start_gives_a_recovered_backend_a_growing_share() {
     bed.backends.get_mut("be2").unwrap().restart().unwrap();
     bed.cluster.wait_for_backend_health("web", "be2", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
-    // Measure the traffic share of `be2` in rounds. Record its slow start percentage before and
-    // after each round, because on a busy machine a round may span several slow start steps. Run
-    // only one round per step, because more rounds would make the client reuse source ports, which
-    // skews the distribution over the backends.
+    // Measure the traffic share of `be2` with one batch of requests per slow start step. More
+    // batches would make the client reuse source ports, which skews the distribution over the
+    // backends. Record the slow start percentage before and after each batch, because on a busy
+    // machine a batch may span several steps.
     let mut rounds: Vec<(f64, f64, f64)> = Vec::new();
     let percent = || backend_json_field(&bed, "be2", "slow_start_percent").as_f64();
     while let Some(before) = percent() {

@@ -123,7 +123,7 @@ fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
         assert!(taken.status.success() && taken.stderr.contains(warning), "{name}: {taken:?}");
     }
 
-    // A new proxy process loads all of these certificates.
+    // A newly started HAProxy process must be able to load all certificates that were added above.
     restart_proxies(&bed, "A");
     assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
 
@@ -204,7 +204,8 @@ fn mount_private_sbin(bed: &mut TestBed, node: &str) -> PathBuf {
 fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_started() {
     let mut sbin = PathBuf::new();
     let prepare = |bed: &mut TestBed| {
-        // The witness has no HAProxy to validate certificates with. `lb1` gets a private copy.
+        // Hide HAProxy from the witness, so that it cannot validate certificates with HAProxy. Give
+        // `lb1` a private copy of the HAProxy binary.
         mount_private_sbin(bed, "wit");
         sbin = mount_private_sbin(bed, "lb1");
         fs::copy("/usr/sbin/haproxy", sbin.join("haproxy")).unwrap();
@@ -342,7 +343,8 @@ fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works(
     let fetch = |ca: &str| {
         http_service::curl_from_host(bed.client(), &dir.join(ca), vip(0), "https://rsa.example/", &[])
     };
-    // The host's own certificate is presented until the new proxy is running.
+    // Retry, because the certificate for the exact host name is presented until the new HAProxy
+    // process is running.
     wait_for("the wildcard certificate to be presented", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match fetch("newer.pem") {
             Err(why) if !why.contains("expired") => Err(why),

@@ -32,7 +32,8 @@ fn backend_commands_print_the_new_state_deadline_and_revision() {
     assert_eq!(json["revision"], revision);
 }
 
-/// Regression test: the switchover was logged as an event although nothing had changed.
+/// Regression test: a switchover to the current owner was logged as an event, although the VIP did
+/// not move.
 #[test]
 fn switchover_to_the_current_owner_is_reported_and_logs_no_event() {
     let bed = start_with_lenient_health_checks(MachineUsage::Shared);

@@ -91,8 +91,8 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
     let sockets = ["lb1", "lb2", "wit"].map(socket_of);
     let binary = find_test_binary().unwrap();
     std::thread::scope(|scope| {
-        // The writer only increases the backend's weight, so a final weight below the last
-        // acknowledged one would mean that a change was lost.
+        // This thread keeps increasing a backend's weight. If the final weight is lower than the
+        // last acknowledged weight, the cluster has lost a change.
         let writer = scope.spawn(|| {
             for weight in 1..=1000_u32 {
                 if stop.load(Ordering::Relaxed) {

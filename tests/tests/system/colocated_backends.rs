@@ -117,7 +117,8 @@ fn assert_all_clients_reach_all_backends(bed: &TestBed, when: &str) {
     }
 }
 
-/// Opens long-lived connections from every client, enough for each backend to get some from each.
+/// Opens long-lived connections from every client host. There are enough connections for each
+/// client to reach every backend.
 fn open_connections(bed: &TestBed) -> Vec<(String, Pingers)> {
     let mut all = Vec::new();
     for client in CLIENT_HOST_NAMES {
@@ -132,7 +133,8 @@ fn open_connections(bed: &TestBed) -> Vec<(String, Pingers)> {
             );
             let what = format!("{client} to {}", vip(family));
             let connections = connections.unwrap_or_else(|e| panic!("{what}: {e}"));
-            // A client must connect to a VIP from its own address.
+            // Connections to a VIP must use the client host's own IP address as their source
+            // address.
             let own = if family == 0 {
                 host.ipv4_address(SERVICE_SEGMENT)
             } else {
@@ -244,7 +246,8 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
     assert_eq!(bed.wait_for_owner_other_than(&first), second);
     assert_connections_alive(&connections, "after the killed node returned");
     assert_all_clients_reach_all_backends(&bed, "after the killed node returned");
-    // While another node owns the VIP, the host reaches it over the network like any other host.
+    // A balancer that no longer owns the VIP must have no local route to it. It reaches the VIP
+    // over the network like any other host.
     let left = || {
         list_host_device_and_vip_routes(bed.host(&first))
             .into_iter()
@@ -304,8 +307,9 @@ fn large_transfers_to_and_from_a_balancer_arrive_intact() {
     // An interface with an XDP program receives no super-frames (GSO packets), so traffic from the
     // network arrives as individual segments.
     let whole = if configured_data_path().as_deref() == Some("xdp") { from } else { from + to };
-    // Check that GSO packets were not segmented. Segmentation would produce 2900 frames for each of
-    // the eight uploads and downloads per address family, plus their acknowledgements.
+    // Check by the frame count that GSO packets were not segmented. Segmentation would turn each
+    // transfer into 2900 frames plus their ACKs, and there are eight uploads and downloads per
+    // address family.
     assert!(
         from > 0 && to > 0 && whole < 100_000,
         "super-frames were segmented: {from} frames from the host, {to} to it"

@@ -219,7 +219,8 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
     ];
     for (i, (toml, message, hit)) in cases.iter().enumerate() {
         let (ping, patience) = (Duration::from_millis(10), Duration::from_secs(2));
-        // The data path may still have the tables of the previous case.
+        // Retry, because the data path may still use the forwarding tables of the previous test
+        // case.
         let open = wait_for("connections to every backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let open = Pingers::start(bed.client(), tcp_echo_address(0), 32, ping, patience)
                 .map_err(|e| e.to_string())?;

@@ -151,7 +151,8 @@ fn death_notice_from_a_follower_moves_its_vips_immediately() {
     assert_eq!(bed.wait_for_owner(), owner);
 }
 
-/// The death notice for the old process must not end a lease of the new process.
+/// A killed owner restarts at once. The crash notification for its old process must not revoke a
+/// lease of its new process.
 #[test]
 fn immediate_restart_of_a_killed_owner_never_causes_two_owners() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
@@ -180,7 +181,7 @@ fn graceful_shutdown_notifies_the_peers_and_leaves_no_monitor() {
     for node in [owner.as_str(), "wit", last.as_str()] {
         assert!(bed.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     }
-    // Each node received one death notice for every node that stopped before it.
+    // Each node must have received one crash notification for every node that stopped before it.
     for (node, ends) in [(owner.as_str(), 0), ("wit", 1), (last.as_str(), 2)] {
         assert_eq!(count_death_notices(&bed, node), ends, "{node}: {}", bed.cluster.node_log(node));
     }
@@ -233,8 +234,9 @@ fn killed_monitor_process_is_restarted() {
     wait_for_monitor_exit(second);
 }
 
-/// A machine that loses power cannot send a death notice. The other nodes must then delay the
-/// election until their promise to the old leader, not to vote for another node, has expired.
+/// A machine that loses power cannot send a crash notification. The other nodes have promised the
+/// old Raft leader not to vote for another node for some time. They must delay the election until
+/// that promise has expired.
 #[test]
 fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     let (mut bed, owner) = start_with_long_leases();

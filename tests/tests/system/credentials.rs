@@ -122,7 +122,8 @@ impl AdminApiFixture {
         connection
     }
 
-    /// Opens event streams of `user` to lb2, and checks that `action` makes the node close them.
+    /// Opens streaming `/v1/Events` requests to `lb2` as `user`, and then calls `action`. Asserts
+    /// that the node closes the streams.
     fn expect_streams_closed_by(&self, user: &str, action: impl FnOnce()) {
         let (client, tls) = (self.test_bed.client(), &self.tls_dir);
         let url = format!("{}/v1/Events?follow=true", self.url("lb2"));
@@ -440,8 +441,8 @@ fn check_unconfirmed_rules_need_admin(site: &mut AdminApiFixture) {
         site.run_cli_expecting(false, "operator", &["service", "remove", "shop"]).contains("needs admin")
     );
 
-    // An operator can still confirm or roll back a revision that does not change the custom HAProxy
-    // rules.
+    // A user with the operator role may confirm or roll back a configuration revision if it leaves
+    // the custom HAProxy rules unchanged.
     for command in ["rollback", "confirm"] {
         site.apply(
             true,

@@ -123,8 +123,9 @@ fn dual_stack_service_serves_and_drains_both_families_together() {
         assert!(by_ipv6.wait_for_replies(20, CLUSTER_STATE_WAIT_TIMEOUT));
         assert!(!waiting.is_finished(), "the drain did not wait for the IPv6 connections");
         let report = by_ipv6.stop();
-        // The connections to `be2` broke when it lost its address. All others survived the merge of
-        // the two services.
+        // Only connections to `be2` may have broken, because that backend lost its address. All
+        // other connections must survive merging the IPv4 and IPv6 services into one dual-stack
+        // service.
         let broken = report.iter().filter(|c| c.error.is_some());
         assert!(broken.clone().all(|c| c.backend == "be2"), "{report:?}");
         waiting.join().unwrap().unwrap();

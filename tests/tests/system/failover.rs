@@ -33,8 +33,9 @@ const DEFAULT_LEASE: Duration = Duration::from_millis(80);
 /// Tolerance added to measured times for a busy machine.
 const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 
-/// The packet loss in each repetition of an operation that must be lossless. A bug causes loss in
-/// several repetitions, whereas a stall of the test machine may cause loss in one.
+/// Collects the packet loss of each repetition of an operation that must be lossless. Loss in a
+/// single repetition may be due to a stall of the test machine. Loss in several repetitions
+/// indicates a bug.
 #[derive(Default)]
 struct PacketLossByRound(Vec<(u64, String)>);
 
@@ -446,7 +447,7 @@ fn balancers_started_simultaneously_elect_one_owner() {
         }
         let booted = Instant::now();
         if round == 1 {
-            // The witness starts late in this round.
+            // In this iteration, start only the balancers at first. The witness starts later.
             bed.cluster.start("lb1").unwrap();
             bed.cluster.start("lb2").unwrap();
         } else {

@@ -103,7 +103,8 @@ fn assert_connections_alive(pools: &[(&str, ConnectionPool)], when: &str) {
     }
 }
 
-/// The backends never change here, so only connections in mode `nat` are in the flow table.
+/// This test never changes the backends, so the flow table contains only the connections in mode
+/// `nat`.
 fn thousand_connections_per_mode_survive_a_failover() {
     let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, true));
     let pools = open_connections(&bed);
@@ -123,8 +124,9 @@ fn thousand_connections_per_mode_survive_a_failover() {
     assert_connections_alive(&pools, "after the second failover");
 }
 
-/// The failover happens during a Maglev table transition. Connections from before the change are on
-/// the drained backend. For later connections, only the flow table records the backend.
+/// Fails over during the transition to a new Maglev table after a backend change. Connections that
+/// were opened before the change use the drained backend. For later connections, only the flow
+/// table records the backend.
 fn connections_survive_a_failover_right_after_a_backend_change() {
     let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, false));
     let pools = open_connections(&bed);
@@ -210,7 +212,8 @@ fn only_flows_that_hashing_cannot_reproduce_are_synchronised() {
     let mut bed = stopped_bed_with_metrics();
     let owner = bed.form_cluster(|lab| {
         let mut document = echo_services_config(lab, true);
-        // A backend whose first health check is late would count as a change of backends.
+        // Disable health checks. A late first check would count as a backend change, and would
+        // cause flows to be synchronised.
         document.services_mut().iter_mut().for_each(|s| s.health_toml = "type = \"none\"\n".to_owned());
         document
     });

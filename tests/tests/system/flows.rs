@@ -110,8 +110,8 @@ fn each_backend_sees_the_snat_address_of_its_own_network() {
     }
 }
 
-/// Number of connections to open before the pause, and again after it. If SNAT ports were allocated
-/// at random, about 20 connections of the second batch would reuse a port of the first.
+/// The number of connections in each of the test's two batches. If SNAT ports were allocated at
+/// random, about 20 connections of the second batch would reuse a port of the first.
 const CONNECTION_COUNT: u16 = 1000;
 /// The pause between two batches of connections. It exceeds the five seconds after which SNAT ports
 /// used to be reused.
@@ -203,8 +203,8 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
                     mode,
                     SLOW_BACKEND_PORT,
                 );
-                // With round robin, a connection that is no longer tracked goes to a different
-                // backend.
+                // Use round robin, so that a connection whose flow entry has expired would move to
+                // a different backend.
                 document = document
                     .with_service(Service { extra_toml: "scheduler = \"round_robin\"".into(), ..service });
             }
@@ -289,8 +289,8 @@ fn clients_are_refused_immediately_when_no_backend_is_up() {
                     refused,
                 )
                 .unwrap();
-                // Connect several times, because every attempt must be refused, not only one that
-                // happens to match an earlier flow.
+                // Connect several times. The balancer must refuse every attempt, not just an
+                // attempt that happens to match an existing flow entry.
                 for _ in 0..5 {
                     refused().unwrap_or_else(|e| panic!("{mode}, {protocol} at {at}: {e}"));
                 }
@@ -388,8 +388,9 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
     bed.form_cluster(|lab| with_lenient_health_checks(all_modes_document(lab)));
     let at = SocketAddr::from((vip(1), ports_for_mode("nat-transparent").0));
     wait_for_backends(bed.client(), at, 2);
-    // Force new neighbour solicitations. Those sent before the VIP had an owner may have been
-    // satisfied by an unsolicited advertisement.
+    // Flush the backends' neighbour caches to force solicited neighbour advertisements. Their
+    // earlier solicitations may have been answered by the owner's unsolicited advertisement when it
+    // took the VIP.
     for server in ["bi1", "bi2"] {
         let flush = || Command::new("ip").args(["-6", "neigh", "flush", "all"]).status();
         assert!(bed.host(server).run_in_namespace(flush).unwrap().success());

@@ -13,8 +13,9 @@ use nix::unistd::Pid;
 
 const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 
-/// A hook script that logs its arguments and the reason for the call, or else a line that starts
-/// with `wrong`. If the file `hang` exists, the script hangs once in a child process.
+/// A hook script that logs its arguments and the reason for the call. If it is called incorrectly,
+/// it logs a line that starts with `wrong` instead. If the file `hang` exists, the script hangs
+/// once in a child process.
 const HOOK_SCRIPT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit
 echo $PPID > runner
@@ -136,7 +137,8 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
         .wait_for_status(&second, "the warning to end", CLUSTER_STATE_WAIT_TIMEOUT, is_cleared)
         .unwrap();
 
-    // The loss hook runs while the daemon is still paused.
+    // Pause the owner until its lease expires. The hook for losing the VIP group must run while the
+    // daemon is still paused.
     bed.cluster.send_signal_to_node(&second, Signal::SIGSTOP);
     wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "expired"));
     let epoch = wait_for_gain_hook(&bed, &first);
@@ -144,7 +146,8 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), first);
 
-    // After a crash, the loss hook runs without a restart.
+    // After the daemon crashes, the hook for losing the VIP group must run even though the daemon
+    // is not restarted.
     bed.cluster.sigkill(&first);
     wait_for_hook(&bed, &first, &loss_hook_log_line(epoch, "crash"));
     let epoch = wait_for_gain_hook(&bed, &second);

@@ -91,8 +91,8 @@ fn gateway_that_ignores_ping_counts_as_reachable() {
     wait_for_eligibility(&bed, true);
 }
 
-/// A gateway that no node can reach does not count against any node, so switchover and failover
-/// work as usual.
+/// If no node can reach the gateway, the failed gateway check puts no node at a disadvantage.
+/// Switchover and failover must work as usual.
 #[test]
 fn failover_works_when_no_node_reaches_the_gateway() {
     let mut bed = start_with_gateway(IpAddr::from([192, 0, 2, 250]));

@@ -58,7 +58,8 @@ pub struct AdminApiFixture {
 /// An HTTP response.
 pub struct HttpResponse {
     pub status: u16,
-    /// The response headers, followed by the body. For gRPC, spaces are not percent-encoded.
+    /// The response headers, followed by the body. In gRPC responses, percent-encoded spaces have
+    /// been decoded.
     pub headers_and_body: String,
 }
 
@@ -127,8 +128,8 @@ impl AdminApiFixture {
         HttpResponse { status: status.parse().unwrap(), headers_and_body: text.replace("%20", " ") }
     }
 
-    /// Sends the file `body` from [`Self::certificate_dir`] to `call`. JSON and TOML `Apply` calls
-    /// are dry runs.
+    /// Posts the file named `body` in [`Self::certificate_dir`] to the admin API method `call`.
+    /// `Apply` requests in JSON or TOML are sent as dry runs.
     fn post(&self, role: &str, format: RequestFormat, call: &str) -> HttpResponse {
         let query = if call == "Apply" { "?dry_run=true" } else { "" };
         let (path, media_type) = match format {

@@ -49,8 +49,9 @@ fn node_recovers_when_its_deleted_interface_returns() {
     .unwrap();
     switch_over_when_ready(&bed, &owner);
     assert_eq!(bed.wait_for_owner(), owner);
-    // The node answers for the VIPs, reaches the backends and checks them again. The checks that
-    // failed while its interface was missing did not mark any backend as down.
+    // The recovered node must serve the VIPs, and must reach and health-check the backends again.
+    // The checks that failed while its interface was missing must not have marked any backend as
+    // down.
     for family in [0, 1] {
         wait_for(&format!("all backends to serve {}", vip(family)), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let counts = send_requests(bed.client(), http_address(family), 30, RESPONSE_TIMEOUT);

@@ -291,7 +291,8 @@ fn cleanup_removes_only_orphaned_programs_regardless_of_the_configured_interface
                 assert!(cleaned.status.success(), "{lane:?}: {cleaned:?}");
                 cleaned.stdout
             };
-            // This node file names the same interface, but a `run_dir` without a running daemon.
+            // Create a node configuration file with the same interface but a different `run_dir`,
+            // in which no daemon is running.
             let not_running = text.replacen("/run\"", "/run-of-another\"", 1);
             assert_ne!(not_running, text);
             assert_eq!(cleanup(bed, &not_running), "nothing to clean up\n", "{lane:?}");

@@ -29,7 +29,8 @@ use crate::traffic::{FORWARDING_MODES, ports_for_mode, wait_for_backends};
 /// Maps a host number to its IPv4 and IPv6 addresses on one network.
 type HostAddresses = fn(u8) -> [IpAddr; 2];
 
-/// The second and third inside networks, and a network behind a router on the third.
+/// Names of the additional network segments: two more inside networks, and a network that is
+/// reached through a router on the third inside network.
 const SECOND_INSIDE_SEGMENT: &str = "inside2";
 const THIRD_INSIDE_SEGMENT: &str = "inside3";
 const ROUTED_SEGMENT: &str = "behind";
@@ -48,8 +49,8 @@ fn routed_addresses(host: u8) -> [IpAddr; 2] {
     [IpAddr::from([10, 23, 0, host]), IpAddr::from([0xfd00, 0x23, 0, 0, 0, 0, 0, host.into()])]
 }
 
-/// For each backend: its name, its segment, its network, and the balancer network through which it
-/// is reached.
+/// One entry per backend: its name, its network segment, its subnet, and the subnet through which
+/// the balancers reach it.
 const BACKEND_NETWORK_SPECS: [(&str, &str, HostAddresses, HostAddresses); 5] = [
     ("be1", SERVICE_SEGMENT, addr::service_segment_addresses, addr::service_segment_addresses),
     ("bi1", INSIDE_SEGMENT, addr::inside_segment_addresses, addr::inside_segment_addresses),
@@ -152,8 +153,8 @@ fn multi_network_config(lab: &Lab) -> ClusterConfigBuilder {
                     backends: backends.collect(),
                     ..standard::standard_service(lab, "", vip(family), port, "tcp", mode, backend_port)
                 };
-                // Only the HTTP services in the NAT modes need health checks that detect a failed
-                // network.
+                // Only the HTTP services in the NAT modes need fast health checks, to detect the
+                // network failure. All other services get tolerant checks.
                 let detects_failures = what == "http" && mode != "dsr";
                 document = document.with_service(if detects_failures {
                     service
@@ -312,9 +313,10 @@ fn connections_to_all_networks_survive_a_failover() {
     assert_connections_alive(&held, "after the owner was killed");
 }
 
-/// A node that loses one of its networks hands over its VIP groups. If all nodes lose the same
-/// network, only the backends on that network go down. Regression test: a dead owner was then not
-/// replaced, because the other balancer counted as ineligible.
+/// A node that is disconnected from one of its networks must hand over its VIP groups. If all nodes
+/// are disconnected from the same network, only the backends on that network go down. This is also
+/// a regression test: in that situation the standby counted as ineligible, so it did not replace a
+/// dead owner.
 fn network_failure_affects_only_the_backends_on_that_network() {
     let (mut bed, _servers) = start_cluster();
     let held = open_synchronised_connections(&bed);

@@ -19,8 +19,9 @@ fn history_survives_a_restart_of_every_daemon() {
         bed.cluster.run_cli_and_parse_json(node, &[&["report", "--since", "1h"], more].concat()).unwrap()
     };
     wait_until_all_backends_serve(&bed);
-    // Run `report` once to start traffic counting. Later counts may be a few connections too low,
-    // because the report subtracts all VIP probes, including those that no owner counted.
+    // Run `komainu report` once to start counting traffic. Later connection counts may be slightly
+    // too low. The report subtracts all of the balancers' own VIP probes, even probes that no owner
+    // had counted.
     report(&bed, "lb1", &[]);
     assert_eq!(send_requests(bed.client(), http_address(0), 70, RESPONSE_TIMEOUT).failed, 0);
     bed.backends.get_mut("be2").unwrap().kill();
@@ -98,8 +99,9 @@ fn history_survives_a_restart_of_every_daemon() {
     .unwrap();
 }
 
-/// Regression test: the report gave a restart as the reason for the ownership change. After each
-/// ownership change it also counted the balancers' own probes as clients.
+/// Regression test: after a balancer was drained, `komainu report` wrongly gave a restart as the
+/// reason for the VIP move. After each move, it also counted the balancers' own VIP probes as
+/// client connections.
 #[test]
 fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     let bed = start_with_lenient_health_checks(MachineUsage::MostlyIdle);
@@ -111,8 +113,8 @@ fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     let drained = bed.cluster.cli_expect_success("wit", &["node", "drain", &first]).unwrap();
     assert_eq!(drained.stderr, "");
     let second = bed.wait_for_owner_other_than(&first);
-    // Wait until the new owner has counted VIP probes from the drained balancer. No report runs in
-    // the meantime.
+    // Wait until the new owner's connection counters include VIP probes from the drained balancer.
+    // Do not run `komainu report` during this wait.
     wait_for("the VIP probes to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status =
             bed.cluster.run_cli_and_parse_json::<Value>(&second, &["service", "show", "web"]).unwrap();
@@ -129,8 +131,8 @@ fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     bed.wait_for_owner_other_than(&second);
     let report = wait_for("only client connections to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let report = report();
-        // Allow a small difference: probes may be in flight at either reading, or lost during an
-        // ownership change.
+        // Allow the connection count to be slightly off. VIP probes may be in flight when the
+        // counters are read, or may be lost while the VIP moves.
         if connections(&report).abs_diff(before + 30) <= 3 { Ok(report) } else { Err(report.to_string()) }
     })
     .unwrap();

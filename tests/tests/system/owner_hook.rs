@@ -25,17 +25,17 @@ use nix::sys::signal::Signal;
 use self::cloud::{InjectedFailure, SimulatedCloud};
 
 const HOOKS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/hooks");
-/// The VIP groups, each with the cloud provider whose hook it uses first. The IPv6 group does not
-/// use AWS, because AWS unassigns an IPv6 address before reassigning it, which causes an outage.
-/// The addresses for Azure and Hetzner Cloud are outside the balancers' networks.
+/// Each VIP group, with the cloud provider whose hook initially moves its addresses. The IPv6 group
+/// avoids AWS, because AWS must unassign an IPv6 address before reassigning it, which causes an
+/// outage. The addresses for Azure and Hetzner Cloud are outside the balancers' subnets.
 const VIP_GROUP_CLOUD_PROVIDERS: [(&str, &str); 3] =
     [("web", "aws"), ("web6", "azure"), ("outside", "azure")];
 /// The environment variable that sets the duration of a slow API call, in milliseconds.
 const API_DELAY_ENV_VAR: &str = "KOMAINU_MOVE_MS";
 
-/// The longest outage that is attributed to a busy test machine. It is below the 1.5 s outage that
-/// would occur if the former owner stopped forwarding after its usual 1 s grace period, before the
-/// cloud API had moved the addresses.
+/// The longest outage that the test tolerates, to allow for a busy machine. The former owner must
+/// keep forwarding until the cloud API has moved the addresses. If it stopped after its usual 1 s
+/// grace period instead, the outage would be 1.5 s and exceed this limit.
 const MAX_OUTAGE: Duration = Duration::from_secs(1);
 
 /// Returns the VIP and the SNAT address of a group.
@@ -175,8 +175,8 @@ fn assert_hooks_fail_without_api_access(bed: &TestBed, cloud: &SimulatedCloud) {
     }
 }
 
-/// Regression test: on a network that answers ARP for every address itself, a VIP that served no
-/// clients was never reported.
+/// Regression test: no warning was raised for an unreachable VIP if the network answered all ARP
+/// requests itself, as cloud networks do.
 fn assert_unreachable_vip_is_reported(bed: &TestBed, owner: &str) {
     let standby = bed.other_balancer(owner);
     let nft = |rule: &str| {
@@ -236,7 +236,8 @@ fn check_addresses_follow_the_owner() {
         wait_for_addresses_at(&cloud, group, &second);
     }
     wait_for_warning(&bed, &first, "addresses_moving", "", false);
-    // Wait for longer than the former owner keeps forwarding after the move.
+    // The former owner keeps forwarding for a grace period after the addresses have moved. Wait
+    // until that period is over.
     std::thread::sleep(Duration::from_millis(1500));
     for ((group, _), (stream, pool)) in VIP_GROUP_CLOUD_PROVIDERS.iter().zip(streams.into_iter().zip(&pools))
     {
@@ -373,7 +374,8 @@ fn cloud_addresses_reach_the_owner_after_random_faults() {
             }
         }
         let since = Instant::now();
-        // Also require that no cloud API call is pending, so that the addresses cannot move again.
+        // The cluster counts as settled only if no cloud API call is pending, because a pending
+        // call could still move the addresses.
         let settled = || {
             let status = bed.cluster.status("wit").map_err(|e| e.to_string())?;
             let calls = ["lb1", "lb2"].iter().any(|node| cloud.has_pending_call_from(node));

@@ -4,8 +4,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-/// Runs the package script with a fake `systemctl`, and returns the `disable` commands that it
-/// received. The machine's HAProxy files count as Debian's defaults unless `prepare` replaces them.
+/// Runs the Debian package's script with a fake `systemctl`, and returns the `systemctl disable`
+/// commands that the script ran. The script sees the HAProxy files as unmodified Debian defaults,
+/// unless `prepare` replaces them.
 fn systemctl_commands(prepare: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let program = |name: &str, text: &str| {

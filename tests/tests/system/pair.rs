@@ -99,9 +99,9 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
     assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
-/// Regression test: the surviving node of a pair was restarted with a configuration file that
-/// listed a witness which had not joined yet. It then waited indefinitely for the result of a VIP
-/// probe that ran only in clusters configured as a pair.
+/// Regression test: the surviving node of a pair hung after a restart if its configuration file
+/// listed a witness that had not joined yet. The node waited for the result of a VIP probe. That
+/// probe never ran, because the file no longer described a pair.
 #[test]
 fn restarted_survivor_becomes_leader_although_its_config_lists_a_third_node() {
     let mut bed = start_pair("availability");
@@ -172,9 +172,9 @@ fn nodes_with_different_keys_never_both_serve_and_report_the_mismatch() {
     assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
-/// Regression test: a node that was stopped for maintenance did not notify its peer. The peer then
-/// waited without a lease, as if the node might be alive. Leases and election timeouts of several
-/// seconds make such a wait visible.
+/// Regression test: a node that was stopped for maintenance did not notify its peer. The peer had
+/// to assume that the node might be alive, and waited without a lease. This test uses leases and
+/// election timeouts of several seconds to make such a wait visible.
 #[test]
 fn owner_does_not_wait_for_a_gracefully_stopped_standby() {
     let mut bed = start_pair_with_timing("availability", LONG_LEASE_TIMING);
@@ -241,7 +241,8 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
     let loser = bed.other_balancer(&winner);
     wait_for_standalone_mode(&bed, &winner, false);
 
-    // On the network, the losing node soon stops answering and the winning node announces the VIP.
+    // The node that loses the split brain resolution must soon stop answering for the VIP, and the
+    // winning node must announce the VIP.
     let claim_log: VipClaimLog = bed.stop_vip_monitor();
     let last = claim_log
         .last_claim_by_host(&loser)

@@ -20,9 +20,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::flow_sync::wait_for_flow_sync;
 use crate::traffic::{wait_for_backends, with_lenient_health_checks};
 
-/// The client's source port per address family, below the ephemeral range. Reusing one port for
-/// both families could fail, because a child process that a parallel test is starting holds copies
-/// of all sockets.
+/// The client's source ports for IPv4 and IPv6, both below the ephemeral range. They differ because
+/// a closed port may not be free at once: a parallel test may have forked a child process that
+/// still holds copies of all sockets.
 const CLIENT_SOURCE_PORTS: [u16; 2] = [30_000, 30_001];
 /// For each range service: its mode, its first port and extra settings. The last one keeps each
 /// client on one backend.
@@ -32,7 +32,8 @@ const PORT_RANGE_SERVICES: [(&str, u16, &str); 4] = [
     ("dsr", 12_000, ""),
     ("nat", 13_000, "scheduler = \"source_ip\""),
 ];
-/// The number of ports in a range, and the offsets at which the backends listen.
+/// The number of ports in each service's port range, and the offsets within the range at which the
+/// backends listen.
 const PORT_RANGE_LENGTH: u16 = 100;
 const TESTED_PORT_OFFSETS: [u16; 3] = [0, 50, PORT_RANGE_LENGTH - 1];
 /// Ports that only the all-ports service covers.
@@ -155,8 +156,8 @@ fn connect_and_check_echo(
     })
 }
 
-/// Sends datagrams from one socket until every address has replied from the requested port. Returns
-/// the backend name for each address.
+/// Sends datagrams from one socket to each address in `all`, until a reply has arrived from that
+/// exact address and port. Returns the name of the backend that replied for each address.
 fn query_all_addresses(socket: &UdpSocket, all: &[SocketAddr]) -> BTreeMap<SocketAddr, String> {
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let mut answers = BTreeMap::new();

@@ -128,7 +128,7 @@ fn https_is_served_through_the_vip_by_either_balancer() {
         );
     }
 
-    // A witness has no proxy, so its upgrade does not wait for connections to drain.
+    // A witness runs no HAProxy, so `komainu upgrade` must not wait for connections to drain there.
     wait_for("the request to restart the witness", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let upgrade = bed.cluster.run_cli_on_node("wit", &["upgrade", "--timeout", "1s"]).unwrap();
         if upgrade.stderr.contains("restart it now") { Ok(()) } else { Err(upgrade.stderr) }
@@ -152,7 +152,8 @@ fn switchover_breaks_no_https_connection_or_download() {
     assert!(broken.is_empty(), "{broken:?}");
 }
 
-/// Timeout for each step of the repeated connection attempts.
+/// The client connects repeatedly. This timeout applies separately to each step of one connection
+/// attempt.
 const CONNECTION_STEP_TIMEOUT: Duration = Duration::from_millis(100);
 /// The default of `lease_ms`. A dead daemon's eBPF program keeps forwarding until the lease
 /// expires, whereas its proxy exits immediately.

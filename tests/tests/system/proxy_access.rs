@@ -241,7 +241,8 @@ fn assert_invalid_settings_are_rejected(bed: &TestBed, document: &str) {
         (format!("backend_tls = \"verified\"\nbackend_tls_ca = '''{authority}'''"), "http.backend_tls_ca"),
         ("redirect_to = \"https://a.example\\r\\nSet-Cookie: b\"".to_owned(), "http.redirect_to"),
     ] {
-        // Services with the same host must have the same client CA, so change all of them.
+        // Add the setting to every service of this host, because services with the same host must
+        // have the same client CA.
         let host = "hosts = [\"shop.example\"]";
         wrong.push((document.replace(host, &format!("{line}\n{host}")), field));
     }

@@ -270,7 +270,8 @@ fn assert_counters_and_access_log(bed: &TestBed) {
     assert!(server["new_flows"].as_u64() >= Some(5), "{server}");
     let shown = bed.cluster.cli_expect_success("lb1", &["service", "show", "slow"]).unwrap().stdout;
     assert!(shown.contains("2XX"), "{shown}");
-    // Requests that timed out in the queue are counted for the proxy, not for a backend.
+    // The 5xx responses for requests that timed out in HAProxy's queue count for the service, not
+    // for any backend.
     let hurried = status["services"].as_array().unwrap().iter().find(|s| s["name"] == "hurried").unwrap();
     assert!(hurried["http"]["answers_5xx"].as_u64() >= Some(1), "{hurried}");
     assert_eq!(hurried["backends"][0]["http"]["answers_5xx"], 0, "{hurried}");

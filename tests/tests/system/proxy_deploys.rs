@@ -17,8 +17,8 @@ use nix::unistd::Pid;
 
 /// The number of backends that are replaced, one at a time.
 const BACKEND_REPLACEMENTS: u16 = 30;
-/// The number of WebSockets that are opened at the start, to the two permanent backends. Each
-/// replacement adds one more.
+/// The number of WebSockets that the test initially opens to the two backends that are never
+/// replaced. It opens one more WebSocket with each backend replacement.
 const INITIAL_WEBSOCKET_COUNT: usize = 100;
 /// The port of the first temporary backend. Each backend has its own port.
 const FIRST_BACKEND_PORT: u16 = 9500;
@@ -33,8 +33,9 @@ const SOURCE_IP_BACKENDS: u16 = 4;
 /// The current and the maximum number of concurrent slow requests at the backends.
 static SLOW_REQUEST_CONCURRENCY: [AtomicUsize; 2] = [AtomicUsize::new(0), AtomicUsize::new(0)];
 
-/// Returns the configuration after `step` replacements. The shop's newest backend takes requests
-/// while the previous one drains. The HTTP/2 backend is added after the last step.
+/// Returns the cluster configuration after `step` backend replacements. In the service `shop`, the
+/// newest backend takes requests while its predecessor drains. The HTTP/2 backend is added after
+/// the last replacement.
 fn config_after_replacements(lab: &Lab, step: u16) -> String {
     let service = |name: &str, port, extra: String, backends| Service {
         extra_toml: extra,
@@ -113,7 +114,8 @@ fn connect_to_vip(bed: &TestBed, port: u16) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends `before`, followed by a request, and returns the response.
+/// Sends a GET request to `port` of the VIP and returns the response. The text in `before` is
+/// written to the connection ahead of the request.
 fn send_request(bed: &TestBed, port: u16, before: &str, path: &str, headers: &str) -> io::Result<String> {
     let mut stream = connect_to_vip(bed, port)?;
     write!(stream, "{before}GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\r\n")?;
@@ -237,8 +239,9 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
         1,
         "maximum number of concurrent requests"
     );
-    // Both balancers must select the same backend for each client, although one HAProxy has had
-    // thirty backend changes at run time and the other is started with the final backends.
+    // Both balancers must hash each client to the same backend. One balancer's HAProxy has had
+    // thirty backend changes at run time, whereas the other's is restarted with the final list of
+    // backends.
     let selected_backends =
         || (1..=40).map(|client| request_from_client(&bed, client, "/")).collect::<Vec<_>>();
     let (before, owner) = (selected_backends(), bed.wait_for_owner());

@@ -81,8 +81,9 @@ fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
     let mut line = String::new();
     talk.read_line(&mut line).unwrap();
 
-    // The daemon forks to start a proxy. The fork blocks every thread that touches a new page,
-    // including the lease renewal thread. Large mappings are therefore marked "do not copy" (`dc`).
+    // Check that the packet ring has the "do not copy on fork" flag (`dc`), as all large mappings
+    // must. The daemon forks to start HAProxy. The fork blocks every thread that touches a new
+    // page, including the lease renewal thread.
     let memory =
         fs::read_to_string(format!("/proc/{}/smaps", bed.cluster.node_process(&owner).pid())).unwrap();
     let (_, ring) = memory.split_once(" socket:[").unwrap();
@@ -416,7 +417,8 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
     assert_eq!(idle.send_request().unwrap(), "HTTP/1.1 200 OK");
     bed.cluster.try_apply_config("lb1", &taken).unwrap().require_success("apply").unwrap();
     let header = format!("x-odd: {}\r", odd.replace(r"\\", r"\").replace(r#"\""#, "\""));
-    // The old process may still accept a later request, so check all headers in this response.
+    // Check all headers in this one response, because the old HAProxy process may still accept a
+    // later request.
     let twice = wait_for("the new header to appear", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match curl(&bed, vip(0), SITE_URL, &["-i"]) {
             Ok(answer) if answer.contains(&header) => Ok(answer),

@@ -126,7 +126,8 @@ fn flapping_or_partly_unreachable_backend_causes_no_failover() {
 
     cluster.lab.partition(&owner, "bi1", INSIDE_SEGMENT).unwrap();
     cluster.wait_for_backend_health("web", "bi1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    // The last backend flaps. Its outages range from less than `fall` checks to many more.
+    // Take one backend down and make the only remaining backend flap. Some of its outages are
+    // shorter than `fall` health checks, and some are much longer.
     site.test_bed.backends["bi1"].set_healthy(false);
     for ms in [300, 500, 700, 1500, 600, 400] {
         for is_healthy in [false, true] {
@@ -140,7 +141,8 @@ fn flapping_or_partly_unreachable_backend_causes_no_failover() {
 
 #[test]
 fn anycast_route_is_withdrawn_only_while_all_backends_are_down() {
-    // Ten failures take 2 s, so a stall neither marks the last backend down nor moves the group.
+    // With `fall = 10`, marking a backend down takes 2 s. A stall of the test machine therefore
+    // neither marks the last backend down nor moves the VIP group.
     let site = ReadinessFixture::start_with_fast_checks(Layout::Routed, "withdraw_when_down = true", 10);
     let owner = site.test_bed.wait_for_owner();
     let wait_for_route = |expected: bool| {

@@ -65,7 +65,8 @@ fn set_up_first_machine(others: &[(&str, &str)]) -> (TestBed, String, String) {
     }
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     run_setup(&bed, "lb1", "lb1", &options).require_success("setup").unwrap();
-    // The join codes pass this timing on to the other machines.
+    // Add the relaxed `[timing]` settings to the first node only. The join codes pass them on to
+    // the other machines.
     bed.cluster.append_node_config("lb1", RELAXED_TIMING_TOML).unwrap();
     bed.cluster.start("lb1").unwrap();
     bed.cluster.wait_for_status("lb1", "the node to respond", CLUSTER_STATE_WAIT_TIMEOUT, |_| true).unwrap();
@@ -81,8 +82,8 @@ fn set_up_all_machines() -> (TestBed, String) {
     run_setup(&bed, "lb2", "lb2", &["--join", &balancer, "--interface", &interface])
         .require_success("setup")
         .unwrap();
-    // Without --role, the join code carries the role that was specified when the first machine was
-    // set up.
+    // Without `--role`, the join code gets the role that `komainu setup` on the first machine
+    // specified for this node.
     let witness: serde_json::Value =
         bed.cluster.run_cli_and_parse_json("lb1", &["node", "invite", "3"]).unwrap();
     assert_eq!(witness["role"], "witness");

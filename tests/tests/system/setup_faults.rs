@@ -102,8 +102,8 @@ fn failed_setup_gives_advice_and_leaves_no_files() {
     assert!(output.stderr.contains("does not know this code"), "{output:?}");
     let newest = create_join_code(&bed, "2", "balancer");
     let join = ["--join", &newest, "--interface", &interface];
-    // The machine was previously set up as its own cluster. Its old CA would lock out this
-    // cluster's administrators.
+    // Joining must fail if the machine still has files from an earlier setup as a separate cluster.
+    // Its old CA would lock out this cluster's administrators.
     run_setup(&bed, "lb2", "lb2", &["--interface", &interface]).require_success("setup").unwrap();
     std::fs::remove_file(bed.cluster.node_file_path("lb2")).unwrap();
     let others = ["/cluster.key", "/tls/node-lb2.crt", "/tls/node-lb2.key", "/tls/ca.crt", "/tls/ca.key"];

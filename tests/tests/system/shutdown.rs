@@ -14,8 +14,8 @@ fn second_signal_terminates_the_node_immediately() {
     for (first, second) in [(Signal::SIGTERM, Signal::SIGTERM), (Signal::SIGINT, Signal::SIGINT)] {
         let bed = TestBed::start_web_cluster(MachineUsage::Shared);
         let owner = bed.wait_for_owner();
-        // The node waits only one second for its peers. A request whose body never arrives delays
-        // the shutdown by two more seconds.
+        // Prolong the shutdown with an admin API request whose body never arrives. The node waits
+        // two seconds for that request, in addition to one second for its peers.
         let socket = bed.cluster.lab.dir().join(&owner).join("run/admin.sock");
         let mut unfinished = UnixStream::connect(socket).unwrap();
         let head = "POST /v1/Status HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 2\r\n\r\n";

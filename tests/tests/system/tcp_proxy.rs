@@ -1,4 +1,4 @@
-//! Services in mode `tcp`, and the features that both proxy modes share with it.
+//! Tests services in mode `tcp`, and the proxy features that modes `tcp` and `http` have in common.
 
 mod backends;
 mod clients;

@@ -77,9 +77,9 @@ pub(crate) fn with_lenient_health_checks(mut document: ClusterConfigBuilder) -> 
     document
 }
 
-/// Waits until `count` backends of the HTTP service `at` have responded to `client`. The owner
-/// installs its tables shortly after `status` shows the backends as up, and rejects clients until
-/// then.
+/// Sends requests from `client` to the HTTP service at the address `at` until `count` different
+/// backends have responded. This wait is needed because the owner still rejects clients for a
+/// moment after `status` shows the backends as up.
 pub(crate) fn wait_for_backends(client: &Host, at: SocketAddr, count: usize) {
     let mut seen = BTreeSet::new();
     wait_for(&format!("{count} backends to respond at {at}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -135,9 +135,9 @@ pub(crate) fn start_all_modes_cluster() -> TestBed {
     bed
 }
 
-/// Asserts that the echo service `at` answers at least nine of ten large datagrams, each of which
-/// needs three IP fragments. Only one datagram is in flight at a time, because a socket buffer
-/// holds only about 30 and would overflow if its reader stalled.
+/// Sends large UDP datagrams, each in three IP fragments, to the echo service at the address `at`.
+/// Asserts that at least 90 % are answered. Only one datagram is in flight at a time, because a
+/// socket buffer holds only about 30 and would overflow if its reader stalled.
 pub(crate) fn assert_fragmented_datagrams_are_answered(client: &Host, at: SocketAddr, flows: u8) {
     const DATAGRAM_COUNT: u8 = 60;
     const DATAGRAM_LEN: usize = 4000;
@@ -248,8 +248,8 @@ fn fragmented_datagrams_are_answered_in_every_mode() {
         }
     }
 
-    // Regression test: packets that backends sent through an inside VIP to other destinations were
-    // dropped without being counted.
+    // Regression test: backends use a VIP on their network as their gateway. Packets that the
+    // balancer did not route for them were dropped without incrementing a drop counter.
     let (server, owner) = (bed.host("bi1"), bed.wait_for_owner());
     for client in [bed.client().ipv4_address(SERVICE_SEGMENT), bed.client().ipv6_address(SERVICE_SEGMENT)] {
         let any: IpAddr =
@@ -285,7 +285,8 @@ fn per_datagram_scheduling_spreads_one_sender_over_all_backends() {
     let stream = UdpStream::start(bed.client(), (vip(0), ECHO_PORT).into(), spec).unwrap();
     assert!(stream.wait_for_replies(1000, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let report = stream.stop();
-    // Compare with the number of answered datagrams, because a busy machine loses some.
+    // Compare each backend's share with the number of answered datagrams rather than sent ones,
+    // because a busy machine loses some.
     let least = report.per_backend.values().min().copied().unwrap_or_default();
     assert!(report.per_backend.len() == 3 && least * 4 > report.answered, "{report:?}");
 

@@ -19,7 +19,8 @@ use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, wi
 mod linux;
 mod path_mtu;
 
-/// One backend is behind the router, and one is on the VIP's segment.
+/// The backend hosts and their network segments. One backend is behind the router, and the other is
+/// on the same segment as the VIP.
 const BACKEND_SEGMENTS: [(&str, &str); 2] = [("far", REMOTE_SEGMENT), ("be1", SERVICE_SEGMENT)];
 const ENCAPSULATIONS: [(&str, u16); 2] = [("ipip", 8001), ("gue", 8002)];
 
@@ -119,7 +120,8 @@ fn tunnel_backends_in_another_network_reply_directly_to_clients() {
         assert!(ends.iter().all(|c| c.error.is_none()), "{ends:?}");
     }
 
-    // Remove the tunnel endpoint. The host still responds at its own address.
+    // Remove the remote backend's tunnel endpoint. Its health checks must fail, although the host
+    // still responds at its own address.
     ends.remove("far");
     bed.cluster.wait_for_backend_health("ipip-8001-0", "far", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.wait_for_backend_health("gue-8002-0", "far", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();

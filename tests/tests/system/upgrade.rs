@@ -26,8 +26,9 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     let at = |name: &str| plan.find(&format!("  {name} ")).unwrap_or_else(|| panic!("{name}: {plan}"));
     assert!(at(&bed.other_balancer(&owner)) < at(&owner) && at(&owner) < at("wit"), "{plan}");
 
-    // `upgrade --check` warns only about settings that the previous release cannot read. That
-    // release can read revoked certificates and `expected_backends`, but not `track`.
+    // `upgrade --check` warns about a downgrade only if the previous release cannot read a setting
+    // in use. That release can read certificate revocations and the setting `expected_backends`,
+    // but not the setting `track`.
     assert!(!plan.contains("downgrade is not possible"), "{plan}");
     let check_plan = |bed: &TestBed| {
         wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -82,8 +83,8 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     let counts = load.take_counts();
     assert_eq!(counts.failed, 0, "{counts:?}");
 
-    // Regression test: once one node ran a different build of the same version, all nodes were
-    // reported to run that build.
+    // Regression test: when one node ran a different build of the same version, every node was
+    // reported as running that build.
     let version: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb1", &["version"]).unwrap();
     let build = version["node_build"].as_str().unwrap();
     bed.cluster.set_node_binary("wit", Some(copy_binary_with_build_id(&bed, build)));

@@ -78,8 +78,8 @@ fn run_on_host(host: &Host, program: &str, args: &[&str]) {
     assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The VIP probe covers both the forward and the return path of each mode. A service that cannot be
-/// probed has no result.
+/// The balancers' probes of their own VIPs cover both the forward and the return path in each
+/// forwarding mode. A service that cannot be probed shows no probe result.
 #[test]
 fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
     let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, StandardTopology::default());
@@ -128,7 +128,8 @@ fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
     wait_for_warning(&bed, "service_probe_failed", &["web (192.0.2.100:80)", "timed out", "192.0.3.101"]);
     assert_eq!(metric_value(&bed, &standby, "komainu_service_answered{service=\"web\"}"), 0);
     assert_eq!(metric_value(&bed, &standby, "komainu_service_answered{service=\"web6\"}"), 1);
-    // Only the standby probes, but every node must report the same overall health.
+    // Only the standby probes the VIP, but every node must report the cluster's health as
+    // `failing`.
     for node in ["lb1", "lb2", "wit"] {
         wait_for("the state failing in status and in the metrics", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let state = bed.cluster.status(node).unwrap().health.state;
@@ -150,8 +151,8 @@ fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
     let direct = |lab: &Lab| {
         let mut service =
             standard::standard_service(lab, "direct", vip(0), HTTP_PORT, "tcp", "dsr", HTTP_PORT);
-        // Run the health check on the port that clients use. Otherwise Komainu must assume that the
-        // backend refuses the VIP probe on purpose.
+        // Run the health check on the same port that clients use. With a different port, Komainu
+        // has to assume that the backend refuses the VIP probe on purpose.
         service.health_toml = http_check_toml(HTTP_PORT, CHECK_INTERVAL_MS);
         ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(service)
     };
@@ -175,7 +176,8 @@ fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
     assert!(!refused.status.success() && refused.stderr.contains("broadcast address"), "{refused:?}");
 }
 
-/// The host firewall allows only the documented ports.
+/// Simulates a host firewall that allows only the documented ports and therefore blocks HAProxy.
+/// The VIP probes must detect this.
 #[test]
 fn vip_probe_detects_a_firewall_that_blocks_the_proxy() {
     const SITE_HOST_NAME: &str = "shop.example";

@@ -87,8 +87,8 @@ fn one_backend_takes_all_connections_through_failures_drains_and_a_failover() {
             sessions.iter_mut().all(EchoConnection::is_working),
             "the drain closed a connection of {name}"
         );
-        // When the drained backend is enabled again, it becomes a backup behind the active backend,
-        // so its connections must be closed.
+        // When the drained backend is enabled again, it becomes a backup, because another backend
+        // is now active. The balancer must then close the backup's connections.
         bed.cluster.cli_expect_success("lb1", &["backend", "enable", &format!("{name}/be2")]).unwrap();
         wait_until_closed(sessions, name);
         for command in ["disable", "enable"] {

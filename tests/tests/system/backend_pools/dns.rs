@@ -18,7 +18,7 @@ const BACKEND_HOST_NAMES: [&str; 10] =
 /// A cheap TCP health check whose timeout outlasts a stall of the test machine.
 const HEALTH_CHECK_TOML: &str = "type = \"tcp\"\ninterval_ms = 2000\ntimeout_ms = 2000\nrise = 1\nfall = 3\n";
 
-// The port of each service.
+// The VIP ports of the test services, one for each DNS scenario.
 const PARTIAL_DNS_POOL_SERVICE_PORT: u16 = 1;
 const PARTIAL_DNS_NAMES_SERVICE_PORT: u16 = 2;
 const SCALED_POOL_PORT: u16 = 3;
@@ -101,8 +101,8 @@ impl DnsFixture {
         assert_eq!(self.config_revision(), before, "{output:?}");
     }
 
-    /// Publishes all DNS records and applies the configuration. Returns connections that must never
-    /// break.
+    /// Publishes all DNS records and applies the cluster configuration. Returns open connections to
+    /// the backends, which must survive the rest of the test.
     fn populate_backend_pools(&self) -> Vec<EchoConnection> {
         self.publish_records(
             "partial.test",
@@ -135,8 +135,8 @@ impl DnsFixture {
         for port in [FAILING_POOL_PORT, SHRINKING_DNS_SERVICE_PORT] {
             sessions.extend(wait_until_served_by(&self.test_bed, port, &["be1", "be2"]));
         }
-        // Discard the first batch of connections and measure the next one, because the proxy may
-        // add its second backend in the middle of the first batch.
+        // Measure the backend weights on the second batch of connections only. HAProxy may add the
+        // service's second backend in the middle of the first batch.
         wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be5", "be6"]);
         let weighted = wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be5", "be6"]);
         let heavier = weighted.iter().filter(|session| session.backend == "be5").count();
@@ -145,8 +145,9 @@ impl DnsFixture {
         sessions
     }
 
-    /// Changes all DNS records at once, so that the waiting times overlap. Returns connections that
-    /// were opened to the pool `scaled` before one of its backends was removed from DNS.
+    /// Changes the DNS records of all test services at once, so that the test waits only once for
+    /// the changes. One change removes a backend from the pool `scaled`. Returns connections that
+    /// were opened to that pool before the removal.
     fn change_dns_records(&self) -> Vec<EchoConnection> {
         let before = wait_until_served_by(&self.test_bed, SCALED_POOL_PORT, &["be1", "be2"]);
         // The first balancer normally proposes all DNS changes to the cluster. Its lookups fail

@@ -37,7 +37,7 @@ const TEST_SERVICE_CASES: [ServiceCase; 4] = [
         extra_settings: "track_connections = true\nencapsulation = \"gue\"",
     },
 ];
-/// The connections of this service must survive every backend failure.
+/// A service with `dead_backend = "keep"`. Its connections must survive every backend failure.
 const KEEP_CONNECTIONS_CASE: ServiceCase =
     ServiceCase { mode: "nat", port: 5005, extra_settings: "dead_backend = \"keep\"" };
 /// The backend hosts that the test makes fail, each with its network segment.
@@ -210,8 +210,8 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
     })
     .unwrap();
 
-    // Make the backends unreachable. Their health checks keep failing after they become reachable
-    // again.
+    // Make the backends unreachable. Also mark them unhealthy, so that their health checks keep
+    // failing once they are reachable again.
     let connections = open_all(&bed);
     FAILING_BACKEND_HOSTS
         .iter()
@@ -224,8 +224,8 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
         .for_each(|(name, segment)| bed.cluster.lab.unblock_switch_port(name, segment).unwrap());
     wait_until_reset("a backend that is reachable again", &connections, |c| &c.backend);
 
-    // Check the UDP flow's expiry before the switchover, because a flow that another balancer has
-    // taken over expires only after the full idle timeout.
+    // Check that the UDP flow expires before doing the switchover. After a switchover, the new
+    // owner would keep the flow for the full idle timeout.
     wait_for("the answered UDP flow to free its SNAT port", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match tracked_dns_flows(&bed, &owner) {
             0 => Ok(()),

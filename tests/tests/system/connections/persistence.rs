@@ -178,8 +178,8 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
     // to the restarted balancer.
     bed.cluster.start(&owner).unwrap();
     bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    // Wait until the standby has all flows, because a switchover itself waits only a few seconds
-    // for that.
+    // Wait until the standby has received all flows, because the `switchover` command waits only a
+    // few seconds for flow synchronisation.
     wait_for_flow_sync(&bed, &standby);
     wait_for("a switchover", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.cluster

@@ -9,8 +9,8 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, udp_echo_address, vip};
 
-/// The approximate time after a takeover at which a long gap between VIP announcements begins. The
-/// owner announces at 12.1 s, and not again until 20.9 s.
+/// The approximate time from a failover to the start of a long gap in the new owner's VIP
+/// announcements (gratuitous ARP). The owner announces at 12.1 s, and not again until 20.9 s.
 const LAST_ANNOUNCEMENT_BEFORE_PAUSE: Duration = Duration::from_secs(12);
 /// Time limit for recovery. It ends well before the next scheduled announcement.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(4);

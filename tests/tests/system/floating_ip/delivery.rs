@@ -125,8 +125,9 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
     assert_interface_faults_are_handled(&bed, &owner);
 }
 
-/// Asserts that the owner repairs a TUN device that is down and gives up the group if the device is
-/// deleted, and that a balancer without the VIP's subnet is not ready.
+/// Checks three interface faults. The owner must repair its TUN device if the device is down. It
+/// must give up the VIP group if the device is deleted. A balancer that lacks the VIP's subnet must
+/// not be ready.
 fn assert_interface_faults_are_handled(bed: &TestBed, owner: &str) {
     let run_ip = |args: &str| {
         let output =
@@ -160,7 +161,8 @@ fn assert_interface_faults_are_handled(bed: &TestBed, owner: &str) {
     wait_until_served(bed, "client", &standby, &vips());
 }
 
-/// Asserts that the standby's probe notices a firewall rule that the tracked check does not.
+/// Blocks the DNS port of the VIP with a firewall rule on the owner. Asserts that the standby's
+/// probe of the VIP detects the block, which the owner's local health check misses.
 fn assert_blocked_port_is_reported(bed: &TestBed, owner: &str) {
     let standby = bed.host(&bed.other_balancer(owner)).ipv4_address(SERVICE_SEGMENT);
     wait_for_log_entry(bed, owner, "dnsmasq", &format!(" example.com from {standby}"));

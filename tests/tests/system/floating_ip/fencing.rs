@@ -22,13 +22,13 @@ use super::programs::WILDCARD_ADDRESSES;
 
 /// The host that has a static neighbour entry for the VIP, which points to the node under test.
 const STALE_ARP_CLIENT_HOST: &str = "watch";
-/// An unused host number. A datagram to its address triggers an ARP request or a neighbour
-/// solicitation.
+/// The last part of an IP address that no host uses. A datagram to that address triggers an ARP
+/// request or a neighbour solicitation.
 const UNUSED_HOST_NUMBER: u8 = 77;
 /// A socket counts as drained once it has received nothing for this long.
 const SOCKET_DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
-/// Labels of the control datagrams, which do not use the VIP. Their arrival shows that the
-/// datagrams to and from the VIP had enough time to arrive too.
+/// Labels of the datagrams that use the node's own address instead of the VIP. Fencing does not
+/// block them. Once they have arrived, the VIP datagrams have had enough time to arrive too.
 const NON_VIP_DATAGRAM_LABELS: [&str; 2] = ["from the own address", "to the own address"];
 /// The datagrams that only a node with a lease may send or receive.
 const VIP_DATAGRAM_LABELS: [&str; 4] = [
@@ -115,8 +115,8 @@ pub fn node_without_a_lease_is_fenced() {
     }
 }
 
-/// Adds a source NAT to the VIPs for packets that leave the service interface with one of the
-/// node's addresses on the cluster network.
+/// Adds an nftables SNAT rule on the service interface. It rewrites the source address of outgoing
+/// packets from the node's cluster network address to the VIP.
 fn translate_cluster_addresses(node: &Host) {
     let interface = &node.interface_on_segment(SERVICE_SEGMENT).name;
     for (family, ip) in ["ip", "ip6"].into_iter().zip(vips()) {
@@ -177,9 +177,9 @@ impl FencingTestSockets {
         FencingTestSockets { node: name.to_owned(), vip, senders, client_receiver, node_receiver }
     }
 
-    /// Sends datagrams on all network paths until one has arrived on each path in `awaited`.
-    /// Returns the paths on which any datagram arrived. The prefix `round` distinguishes these
-    /// datagrams from earlier ones.
+    /// Repeatedly sends all test datagrams until every label in `awaited` has been received. Each
+    /// label names the network path that its datagram tests. Returns all received labels. The
+    /// payload prefix `round` distinguishes these datagrams from those of earlier calls.
     fn send_until_received(&self, round: &str, awaited: &[&str]) -> BTreeSet<String> {
         let mut arrived = BTreeSet::new();
         let what = format!("datagrams {awaited:?} for {} on {}", self.vip, self.node);

@@ -24,7 +24,8 @@ pub const CLIENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client waits for a response that must not arrive.
 pub const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
-/// A function that resolves a label through the DNS server at an address.
+/// A function that resolves a subdomain of example.com. Its arguments are the DNS server's address,
+/// the subdomain label and a timeout.
 type DnsResolveFn = fn(IpAddr, &str, Duration) -> io::Result<IpAddr>;
 
 /// The programs of one balancer.
@@ -52,7 +53,8 @@ pub fn vips() -> [IpAddr; 2] {
     [vip(0), vip(1)]
 }
 
-/// Applies a configuration that has only a group with both VIPs and the extra TOML lines `keys`.
+/// Applies a cluster configuration without services. Its only VIP group has the IPv4 and IPv6 VIPs,
+/// and the additional TOML settings in `keys`.
 pub fn apply_vip_group_config(bed: &TestBed, keys: &str) {
     let group = Group {
         name: GROUP_NAME.to_owned(),
@@ -63,8 +65,8 @@ pub fn apply_vip_group_config(bed: &TestBed, keys: &str) {
     bed.cluster.apply_config("lb1", &ClusterConfigBuilder::default().with_group(group)).unwrap();
 }
 
-/// Returns the TOML settings of a VIP group that delivers traffic to local programs and tracks the
-/// health of nginx and dnsmasq. `timing` holds extra health check settings.
+/// Returns TOML settings for a VIP group. They enable delivery to local programs, and add health
+/// checks for nginx and dnsmasq. `timing` holds additional settings for both checks.
 pub fn tracked_checks_toml(timing: &str) -> String {
     format!(
         "local = true\ntrack = [\n{{ name = \"nginx\", type = \"http\", port = 80, {timing} }},\n\
@@ -194,7 +196,8 @@ pub fn wait_until_healthy(bed: &TestBed) {
     bed.cluster.wait_for_status("wit", "a healthy cluster", CLUSTER_STATE_WAIT_TIMEOUT, is_healthy).unwrap();
 }
 
-/// Moves the group to `node`. The switchover is rejected until that node is ready.
+/// Moves the VIP group to `node`. Retries, because the cluster rejects the switchover until that
+/// node is ready.
 pub fn switch_over(bed: &TestBed, node: &str) {
     wait_for(&format!("a switchover to {node}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.cluster

@@ -59,7 +59,8 @@ pub fn nat_gateway_and_inside_vips_fail_over() {
     let status = bed.cluster.status("wit").unwrap();
     assert!(!status.has_warning("vip_outside_network"), "{:?}", status.notices);
 
-    // A fault on the inside network also moves the outside VIPs.
+    // Unplugging the owner from the inside network must move all VIPs of the group, including those
+    // on the outside network.
     bed.cluster.lab.unplug_cable(&first_owner, INSIDE_SEGMENT).unwrap();
     let second_owner = bed.wait_for_owner_other_than(&first_owner);
     wait_for_address_holder(&bed, Some(&second_owner), &[vips(), INSIDE_VIPS].concat());

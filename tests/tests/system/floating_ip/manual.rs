@@ -47,8 +47,8 @@ fn documented_floating_ip_and_keepalived_migration_examples_work() {
         .unwrap();
     };
 
-    // Apply this example first, so that the hook scripts have not yet been run for any other VIP
-    // group.
+    // Apply the migration guide's example first, so that no other VIP group has triggered the hook
+    // scripts yet.
     let first_owner = apply(code_block(MIGRATION_PAGE, TRACKING_HEADING, "toml", 0), "web");
     wait_until_served(&bed, "client", &first_owner, &[vip(0)]);
     wait_for_hook(&first_owner, "master.sh");
@@ -69,8 +69,8 @@ fn documented_floating_ip_and_keepalived_migration_examples_work() {
     assert_outgoing_traffic_comes_from(&bed, IpAddr::from([192, 0, 2, 110]));
 }
 
-/// Installs the migration guide's check script and node file sections, and hooks that log their
-/// names.
+/// Installs the check script and the node configuration sections from the migration guide. Also
+/// installs hook scripts that log their own names when they run.
 fn install_scripts(bed: &TestBed, node: &str, dir: &Path) {
     fs::create_dir(dir).unwrap();
     fs::set_permissions(dir, Permissions::from_mode(0o755)).unwrap();
@@ -89,7 +89,8 @@ fn install_scripts(bed: &TestBed, node: &str, dir: &Path) {
     bed.cluster.append_node_config(node, &sections).unwrap();
 }
 
-/// Returns the code block in `language` with the number `index` after `heading`.
+/// Returns a fenced code block from the Markdown `page`. It counts the blocks in `language` after
+/// `heading`, and `index` selects one of them, starting at 0.
 fn code_block<'a>(page: &'a str, heading: &str, language: &str, index: usize) -> &'a str {
     let (_, section) = page.split_once(heading).unwrap_or_else(|| panic!("the page lacks \"{heading}\""));
     let rest = section.split(format!("```{language}\n").as_str()).nth(index + 1).unwrap();

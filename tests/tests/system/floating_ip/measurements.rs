@@ -43,7 +43,8 @@ fn vip_moves_within_the_detection_time_plus_half_a_second() {
         let owner = bed.wait_for_owner();
         let standby = bed.other_balancer(&owner);
 
-        // A check of a dead program fails at once, and a check of a hung program times out.
+        // The health check of a killed program fails at once. The health check of a hung program
+        // fails only after its timeout.
         let (program, last_check) = match signal {
             Signal::SIGKILL => (&programs[&owner].nginx, Duration::ZERO),
             _ => (&programs[&owner].dnsmasq, CHECK_TIMEOUT),

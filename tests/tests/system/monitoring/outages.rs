@@ -75,8 +75,8 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
     assert_eq!(alerts.iter().find(is_planned), None, "{alerts:#?}");
 }
 
-/// Returns how many finished periods `node` reports in which the VIP group had no owner because the
-/// quorum was lost.
+/// Returns the number of past outages in the report of `node` in which the VIP group had no owner
+/// because the cluster had lost its quorum.
 fn count_ownerless_periods(bed: &TestBed, node: &str) -> usize {
     let report: Value = bed.cluster.run_cli_and_parse_json(node, &["report"]).unwrap();
     let is_over = |period: &&Value| period["until_unix_ms"].is_u64();
@@ -127,8 +127,8 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     let standby = bed.other_balancer(&owner);
     isolate_nodes(&bed, &[&standby, "wit"], &owner);
     wait_for_ownerless_periods(&bed, 1);
-    // The report must take its downtime from the recorded outage, because no node probes the VIPs
-    // of a group without an owner.
+    // `komainu report` must compute the downtime from the recorded outage. There are no probe
+    // results to use, because no node probes the VIPs of a group without an owner.
     let report: Value = bed.cluster.run_cli_and_parse_json(&owner, &["report", "--service", "web"]).unwrap();
     assert!(report["services"][0]["traffic"]["unanswered_ms"].as_u64() >= Some(1000), "{report}");
     let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;

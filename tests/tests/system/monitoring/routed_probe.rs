@@ -62,8 +62,8 @@ fn change_static_vip_routes(bed: &TestBed, action: &str, owner: &str) {
     }
 }
 
-/// The standby must not use the proxy's internal IPv6 address as the source of a VIP probe,
-/// although that address is on the service interface.
+/// HAProxy has an internal IPv6 address on the service interface. The standby must not use that
+/// address as the source address when it probes a VIP.
 fn proxy_addresses_are_not_interface_addresses(bed: &TestBed) {
     let lab = &bed.cluster.lab;
     let port = HTTP_PORT + 1;
@@ -126,7 +126,8 @@ fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     proxy_addresses_are_not_interface_addresses(&bed);
     change_to_arp_without_a_route_is_reported(&bed, &owner);
 
-    // No client can reach a VIP on the cluster network.
+    // A VIP in the subnet of the cluster network must raise a warning, because no client can reach
+    // it there.
     let misplaced = addr::cluster_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
     let group = Group { name: "misplaced".to_owned(), vips: vec![misplaced], ..Group::default() };
     bed.cluster.apply_config("lb1", &routed_vip_config(&bed.cluster.lab).with_group(group)).unwrap();

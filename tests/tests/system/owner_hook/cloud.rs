@@ -42,8 +42,9 @@ pub struct SimulatedCloud {
 
 #[derive(Default)]
 struct CloudState {
-    /// The hosts that can send to the movable addresses. The simulated network points their
-    /// neighbour entries at the balancer that holds each address.
+    /// The hosts that send traffic to the addresses that the cloud API can move. The simulation
+    /// updates their neighbour entries, so that each address resolves to the balancer that it is
+    /// assigned to.
     hosts_allowed_to_send: Vec<Host>,
     /// The balancers, by name.
     balancers: BTreeMap<String, Balancer>,
@@ -349,8 +350,9 @@ impl CloudState {
         }
     }
 
-    /// Handles a cloud API call that moves addresses. Returns `None` if the response is lost, and
-    /// the result of `reject` for an injected rejection.
+    /// Handles a cloud API call that moves addresses to the balancer `to`. If the test has injected
+    /// a rejection, returns the response that `reject` builds. If the test has injected a lost
+    /// response, returns `None`.
     fn move_addresses(
         &mut self,
         to: &str,

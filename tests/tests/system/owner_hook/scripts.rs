@@ -175,21 +175,22 @@ fn hetzner_hooks_cache_the_floating_ip_list_except_during_a_takeover() {
         };
         groups.iter().for_each(|group| account.cloud.assign_addresses(group, "lb1"));
         run_all();
-        // All hooks share one request for the list of floating IPs, unless the test machine is so
-        // busy that the cached list expires.
+        // The hooks of all VIP groups share a cached list of floating IPs, so they need only one
+        // API request. On a very busy test machine, the cache may expire and cause more requests.
         account
             .cloud
             .set_behaviour(CloudBehaviour { rate_limit_remaining: Some(5), ..CloudBehaviour::default() });
         run_all();
         account.cloud.set_behaviour(CloudBehaviour::default());
 
-        // Each periodic run of a hook uses a newer list of floating IPs than its previous run.
+        // A periodic run of the hook must not reuse the cached list of floating IPs from its
+        // previous run. It must notice that an address has been reassigned.
         assert_eq!(run_hook(&mut account.hook_command("hetzner", "g0")), Ok(()));
         account.cloud.assign_addresses("g0", "lb2");
         assert_eq!(run_hook(&mut account.hook_command("hetzner", "g0")), Ok(()));
         assert_eq!(account.cloud.address_holder("g0").as_deref(), Some("lb1"));
-        // The previous hook run cached a list in which `g1` is still on this server. A takeover
-        // must not use that list.
+        // The cached list of floating IPs still shows the group `g1` on this server. A hook that
+        // runs for a takeover must ignore the cache.
         account.cloud.assign_addresses("g1", "lb2");
         assert_eq!(run_hook(account.hook_command("hetzner", "g1").env("KOMAINU_EPOCH", "3")), Ok(()));
         assert_eq!(account.cloud.address_holder("g1").as_deref(), Some("lb1"));

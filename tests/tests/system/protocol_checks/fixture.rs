@@ -172,9 +172,9 @@ impl HealthCheckFixture {
             ClusterConfigBuilder::default().with_group(standard::web_group(&self.test_bed.cluster.lab));
         for (i, case) in (0..).zip(cases) {
             let keeps_port = ["dsr", "tunnel"].contains(&case.mode);
-            // Deny the balancers' addresses, which disables end-to-end VIP probes except in the
-            // proxy modes. On a stalled balancer, a probe could complete its TCP handshake and
-            // appear in the server's log.
+            // Put the balancers' addresses on the service's deny list. This disables their
+            // end-to-end VIP probes, except in the proxy modes. Otherwise a probe from a stalled
+            // balancer could complete its TCP handshake and appear in the server's log.
             let [lb1, lb2] =
                 ["lb1", "lb2"].map(|node| self.test_bed.host(node).ipv4_address(SERVICE_SEGMENT));
             document = document.with_service(Service {

@@ -21,8 +21,8 @@ const LARGE_RESPONSE_PORT: u16 = 9303;
 const PLAIN_HTTP_PORTS: [u16; 3] = [8081, 8082, 8083];
 /// The size of the response from [`LARGE_RESPONSE_PORT`]. It exceeds all buffers on the path.
 const LARGE_RESPONSE_LEN: usize = 48 << 20;
-/// The `client_ms` of the last service in [`PLAIN_HTTP_PORTS`], and the minimum time for which its
-/// client stops reading.
+/// The client timeout (`client_ms`) of the last service in [`PLAIN_HTTP_PORTS`], and the minimum
+/// time for which the test client stops reading the response.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
 const CLIENT_READ_PAUSE: Duration = Duration::from_millis(1500);
 /// How long Linux may delay a small TCP write. The streaming backend sends its messages at a longer
@@ -30,9 +30,9 @@ const CLIENT_READ_PAUSE: Duration = Duration::from_millis(1500);
 const SMALL_WRITE_DELAY: Duration = Duration::from_millis(200);
 const MESSAGES_PER_RESPONSE: usize = 12;
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of messages that must arrive sooner than [`SMALL_WRITE_DELAY`]. Buffering in the
-/// proxy would delay every message but the last, whereas a stall of the test machine delays only a
-/// few.
+/// At least this many streamed messages must arrive with less delay than [`SMALL_WRITE_DELAY`]. If
+/// the proxy buffered the response, it would delay every message but the last. A stall of the test
+/// machine delays only a few messages.
 const MIN_UNDELAYED_MESSAGES: usize = 3;
 
 /// Returns a service for `name`.example with one backend on `be1` and no health check.
@@ -180,8 +180,8 @@ fn upgrades_to_h2c_and_tls_are_stripped(bed: &TestBed) {
     };
     for to in ["Upgrade: h2c", "Upgrade: foo, H2C", "Upgrade: TLS/1.0, HTTP/1.1"] {
         let head = upgrade(to);
-        // Look for the individual protocols, because HAProxy 3.0 removes only those from the
-        // `Upgrade` header and keeps the header itself.
+        // Search the `Upgrade` header for the forbidden protocols. HAProxy 3.0 removes those
+        // protocols from the header, but keeps the header itself.
         let offers = |line: &str| {
             line.starts_with("upgrade:") && ["h2", "http/", "tls/"].iter().any(|p| line.contains(p))
         };
@@ -282,8 +282,9 @@ fn small_messages_are_not_delayed(bed: &TestBed) {
     assert!(late[MIN_UNDELAYED_MESSAGES - 1] < SMALL_WRITE_DELAY, "{late:?}");
 }
 
-/// Runs `meanwhile` while two clients pause reading their responses. The download that follows
-/// keeps the data path busy, and would delay other requests.
+/// Tests the client timeout with two clients that pause reading a large response. The callback
+/// `meanwhile` runs during the pause, because the download afterwards keeps the data path busy and
+/// would delay other requests.
 fn client_timeout_limits_how_long_a_client_may_pause(bed: &TestBed, meanwhile: impl FnOnce()) {
     let mut streams = [PLAIN_HTTP_PORTS[1], PLAIN_HTTP_PORTS[2]].map(|port| send_plain_request(bed, port));
     let paused = Instant::now();

@@ -402,8 +402,9 @@ fn example_requests() -> Vec<(Request, u16, &'static str)> {
         (Request::new("[2001:db8::1]:80", "/"), 200, "other"),
         (Request::new("under_score.example", "/"), 200, "other"),
         (absolute(SHOP_HOST), 200, SHOP_PAGE_BODY),
-        // On a host without authentication, headers such as `Remote-User` are passed on. This also
-        // shows that the web servers report what they receive.
+        // For a host without authentication, the proxy passes headers such as `Remote-User` to the
+        // backend. This request also confirms that the web servers echo the headers that they
+        // receive.
         (Request::new("other.example", "/").with_header("remote_user", "visible"), 200, "visible"),
         (Request::new(&format!("{PROTECTED_HOST}:1,{SHOP_HOST}"), "/"), 400, ""),
         (absolute(PROTECTED_HOST), 401, ""),

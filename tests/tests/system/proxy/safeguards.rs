@@ -53,7 +53,8 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
         .with_service(Service { address: (vip(1), 80).into(), ..with_header("plain", "") })
 }
 
-/// Returns the configuration with one more service for each name and `[service.http]` settings.
+/// Returns the cluster configuration with additional HTTP services. Each entry of `services` gives
+/// a service name and its `[service.http]` settings.
 fn config_with_services(bed: &TestBed, services: &[(&str, &str)]) -> String {
     let lab = &bed.cluster.lab;
     let add = |document: ClusterConfigBuilder, (name, http): &(&str, &str)| {

@@ -166,7 +166,8 @@ fn path_prefixes_are_rewritten(bed: &TestBed, at: IpAddr) {
         "\n302 2 https://www.example.com/wiki/home?a=b",
     );
     assert!(sent.contains("sid=1; Path=/wiki; HttpOnly"), "{sent}");
-    // These paths belong to the shop, which trusts its CDN's `X-Forwarded-For` header.
+    // The following paths are routed to the `shop` service, which trusts the `X-Forwarded-For`
+    // header from its CDN.
     let client = ["-H", "X-Forwarded-For: 203.0.113.9"];
     let head = assert_response_ends_with(bed, at, &url("/wikipedia"), &client, "\n200 2 ");
     assert!(

@@ -20,8 +20,8 @@ const RECOVERY_DEADLINE: Duration = Duration::from_secs(5);
 const SLOW_RECOVERY_DEADLINE: Duration = Duration::from_secs(15);
 const FAULT_REPORT_DEADLINE: Duration = Duration::from_secs(10);
 const MAX_OWNER_CHANGES: u64 = 2;
-/// The client counts as served once no request has failed for this long. It is longer than the
-/// router needs to notice a dead BGP neighbour.
+/// The service counts as recovered once no client request has failed for this long. This is longer
+/// than the router needs to notice a dead BGP neighbour.
 const MIN_ERROR_FREE_TIME: Duration = Duration::from_millis(2500);
 const REQUEST_ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -46,7 +46,8 @@ pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineStrictness)
     } else {
         expect_warnings(&site, &observers)
     };
-    // Some faults of a standby only show when it takes over. The switchover may be rejected.
+    // Request a switchover to the faulty standby, because some faults only show once the node is
+    // active. The cluster may reject the switchover.
     if scenario.fault_location == Location::Standby
         && !scenario.layout.is_all_active()
         && !is_gone

@@ -1,5 +1,5 @@
-//! Faults that only an active balancer can see, and backends that only one active balancer cannot
-//! reach.
+//! Tests faults that a balancer can detect only after it has become active. Also tests backends
+//! that are unreachable from one active balancer but not from the others.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Location, Mode, S
 
 const FAILED_TO_SERVE: &str = "node_failed_to_serve";
 
-/// Returns a site in which the balancer that is not the owner reads the wrong routing table, and
-/// the name of that balancer.
+/// Starts a cluster in which the standby's routing daemon reads the wrong kernel routing table.
+/// Returns the fixture and the standby's name.
 fn start_with_wrong_table(layout: Layout, mode: Mode) -> (ReadinessFixture, String) {
     let fault = Fault::WrongTable;
     let scenario = Scenario { layout, mode, family: Family::Ipv4, fault, fault_location: Location::Standby };
@@ -23,7 +23,8 @@ fn start_with_wrong_table(layout: Layout, mode: Mode) -> (ReadinessFixture, Stri
     (site, faulty)
 }
 
-/// Waits until the witness shows a warning with this code and this part in its text.
+/// Waits until the witness's status shows a warning with the code `code` whose text contains
+/// `part`.
 fn wait_for_warning(site: &ReadinessFixture, code: &str, part: &str) {
     let what = format!("the warning {code} with `{part}`");
     let status = site.test_bed.cluster.wait_for_status("wit", &what, CLUSTER_STATE_WAIT_TIMEOUT, |s| {
@@ -38,7 +39,8 @@ fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
     wait_for_warning(&site, FAILED_TO_SERVE, &format!("komainu switchover {GROUP_NAME} --to {faulty}"));
     wait_for_warning(&site, FAILED_TO_SERVE, "delays the next automatic trial");
 
-    // Restarting BIRD ends the backoff, which would otherwise outlast the following waits.
+    // The repair restarts BIRD, which ends the faulty balancer's retry backoff. The backoff would
+    // otherwise last longer than the timeouts below.
     site.repair_fault(Fault::WrongTable, &faulty);
     let cluster = &site.test_bed.cluster;
     cluster.lab.partition(&faulty, "bi1", INSIDE_SEGMENT).unwrap();
@@ -70,7 +72,8 @@ pub fn check_takeover_after_repair() {
     site.inject_fault(Fault::WrongTable, &other);
     wait_for_warning(&site, "vip_not_exported", &format!("on {other}"));
     site.repair_fault(Fault::WrongTable, &faulty);
-    // Without the reconfiguration, the backoff would last for 60 s.
+    // Repairing the routing daemon must end the standby's retry backoff early. The backoff would
+    // otherwise last 60 s.
     wait_for("the client to be served", Duration::from_secs(30), || site.send_client_requests()).unwrap();
     assert_eq!(site.test_bed.wait_for_owner(), faulty);
 }

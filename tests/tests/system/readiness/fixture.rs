@@ -62,7 +62,7 @@ pub struct ReadinessFixture {
     deadline_strictness: DeadlineStrictness,
 }
 
-/// Returns the addresses of a host number in the second balancer's rack.
+/// Returns the IPv4 and IPv6 addresses that end in `host` in the subnet of the second balancer.
 fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
     [[10, 30, 0, host].into(), Ipv6Addr::new(0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()).into()]
 }
@@ -126,8 +126,9 @@ impl ReadinessFixture {
         site
     }
 
-    /// Starts an IPv4 site in mode `nat` with extra keys for the group, and with fast health checks
-    /// that mark a backend down after `fall` failures.
+    /// Starts a cluster with an IPv4 service in mode `nat` and fast health checks. `group_keys`
+    /// holds additional TOML settings for the VIP group. A backend is marked down after `fall`
+    /// failed checks.
     pub fn start_with_fast_checks(layout: Layout, group_keys: &str, fall: u32) -> ReadinessFixture {
         let mut site =
             ReadinessFixture::new_stopped(layout, Mode::Nat, Family::Ipv4, DeadlineStrictness::Generous);
@@ -344,7 +345,8 @@ impl ReadinessFixture {
         String::from_utf8(self.test_bed.host(host).run_in_namespace(|| ip.output()).unwrap().stdout).unwrap()
     }
 
-    /// Returns whether a balancer offers the VIP to its routing daemon.
+    /// Returns whether the balancer `node` has the VIP in the kernel routing table that its routing
+    /// daemon reads.
     pub fn has_route(&self, node: &str) -> bool {
         self.run_ip_command(node, "route show table 177")
             .lines()

@@ -36,7 +36,8 @@ dimension! {
         Nat,
         Dsr,
         Http,
-        /// The group has no service. It delivers to nginx on its owner, and tracks that program.
+        /// The VIP group has no load-balanced service. Traffic to the VIP goes to nginx on the
+        /// owner, and the group tracks the health of nginx.
         Local,
     }
 }
@@ -155,7 +156,8 @@ impl Scenario {
         let fault_applies = match self.fault {
             Fault::ProxyDead | Fault::ProxyHung => self.mode == Mode::Http,
             Fault::ProgramDead | Fault::ProgramHung => self.mode == Mode::Local,
-            // A local program needs no backend network, but a balancer without a link steps down.
+            // Mode `Local` does not use the backend network, but a balancer still steps down when
+            // that link fails.
             Fault::BackendLinkDown => self.mode != Mode::Local || self.fault_location != Location::Both,
             Fault::BackendPathDrops => self.mode != Mode::Local,
             Fault::TableFlushed => self.layout.uses_bgp(),
@@ -175,7 +177,8 @@ impl Scenario {
 
     /// Returns whether any balancer could serve clients despite the fault.
     pub fn is_survivable_fault(&self) -> bool {
-        // An owner hook that fails leaves the VIP where it is.
+        // A failing owner hook is survivable even on both balancers, because the VIP stays routed
+        // to the current owner.
         self.fault_location != Location::Both || self.fault.heals_itself() || self.fault == Fault::HookFails
     }
 

@@ -96,8 +96,8 @@ pub(super) fn start_fake_server(
     });
 }
 
-/// The earliest and the latest time at which a backend can have been marked down, found by polling
-/// `status`.
+/// The time window within which a backend was marked down. The test polls `status`, so it knows
+/// only the earliest and the latest possible time.
 pub(super) struct BackendDownTimeBounds {
     pub(super) earliest: Instant,
     pub(super) latest: Instant,
@@ -266,7 +266,8 @@ impl RecipeLab {
         assert!(output.status.success(), "nft {rules}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// Cuts the owner's power once the standby has its connections, and waits for the takeover.
+    /// Waits until the owner's connections are synchronised to the standby. Then simulates a power
+    /// failure of the owner and waits for the failover.
     pub(super) fn fail_over(&mut self) {
         let owner = self.owner();
         let cluster = &mut self.test_bed.cluster;

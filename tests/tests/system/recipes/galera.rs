@@ -128,7 +128,8 @@ fn run_update_transaction(session: &mut MysqlSession) -> io::Result<()> {
 /// Clients that update the same row, each time on a new connection.
 #[derive(Default)]
 struct WriteLoad {
-    /// The Galera nodes that took new connections, in order and without repetitions.
+    /// The names of the Galera nodes that accepted new connections, in chronological order.
+    /// Consecutive duplicates are removed.
     nodes_used: Mutex<Vec<String>>,
     commits: AtomicUsize,
     stop_requested: AtomicBool,
@@ -151,7 +152,8 @@ impl WriteLoad {
     }
 
     fn write_once(&self, client: &Host) -> io::Result<()> {
-        // Connections are opened one at a time, so that their order is certain.
+        // Hold the lock while connecting, so that the Galera node names are recorded in the order
+        // of the connections.
         let mut nodes = self.nodes_used.lock().unwrap();
         let mut session = MysqlSession::open(connect_from_host(client, vip_with_port(MYSQL_PORT))?)?;
         nodes.push(session.query("SELECT @@wsrep_node_name")?);

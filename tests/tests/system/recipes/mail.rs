@@ -51,8 +51,8 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
     let rejection = send_mail(&lab, "user@example.net").unwrap_err().to_string();
     assert!(rejection.contains("Relay access denied"), "{rejection}");
 
-    // Either server may be the active backend, because the first may have started too slowly to
-    // pass its health checks.
+    // Find out which mail server is the active backend. It may be the second one, if the first
+    // started too slowly to pass its health checks.
     let (mut imap, active) =
         retry_until_success("an IMAP session", CLUSTER_STATE_WAIT_TIMEOUT, || log_in(&lab, &authority));
     let failing = usize::from(active != MAIL_SERVERS[0]);

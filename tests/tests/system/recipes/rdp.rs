@@ -35,8 +35,9 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
     lab.apply_recipe("Remote Desktop");
     lab.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let mut unused = addr::FIRST_SNAT_HOST_NUMBER + 1..u8::MAX;
-    // Wait until both servers get new clients. Keep the first server's connection open meanwhile,
-    // because the second server is selected only while the first is busier.
+    // Wait until each of the two servers receives a new client. Keep the connection to the first
+    // server open meanwhile, because the scheduler selects the second server only while the first
+    // has more connections.
     drop(["srv1", "srv2"].map(|host| wait_for_new_client_on(&lab, host, &mut unused)));
 
     let sessions: Vec<_> = early.iter().map(|client| log_in(&lab, *client).unwrap()).collect();

@@ -18,7 +18,8 @@ fn replace_route(host: &Host, route: &str) {
     assert!(host.run_in_namespace(|| ip.status()).unwrap().success(), "{route}");
 }
 
-/// Asserts that `check` and `status` name the node's cluster interface as an uplink, for `reason`.
+/// Asserts that `komainu check` and `komainu status` warn that the node's cluster interface is an
+/// uplink. The warnings must contain the text `reason`.
 fn assert_uplink_is_reported(bed: &TestBed, node: &str, reason: &str) {
     let interface = &bed.host(node).interface_on_segment(CLUSTER_SEGMENT).name;
     let names_it = |text: &str| text.contains(interface.as_str()) && text.contains(reason);

@@ -59,7 +59,7 @@ fn web_backends(fixture: &Fixture) -> Vec<String> {
     counts.per_backend.into_keys().collect()
 }
 
-/// `KOMAINU_HELD` sets the number of further idle clients.
+/// The environment variable `KOMAINU_HELD` sets the number of additional idle clients in this test.
 fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
     let open = |fixture: &Fixture| {
         [POOL_SERVICE_PORT, ACTIVE_BACKUP_PORT]
@@ -189,7 +189,7 @@ fn connection_survives_a_switchover(fixture: &mut Fixture) {
     bed.wait_for_owner_other_than(&owner);
     let mut new = Client::begin_transaction_on(bed, ACTIVE_BACKUP_PORT, "be1");
     assert!(client.receives_echo("still open"));
-    // Both balancers close their connections to a disabled backend.
+    // Disabling a backend must close its connections on both balancers.
     bed.cluster.cli_expect_success("wit", &["backend", "disable", "writer/be1"]).unwrap();
     assert!(client.is_closed_by_proxy() && new.is_closed_by_proxy());
 }

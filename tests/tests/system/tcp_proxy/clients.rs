@@ -1,4 +1,4 @@
-//! The settings of mode `tcp` that clients and backends see.
+//! Tests the settings of mode `tcp` whose effects are visible to clients and backends.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -71,7 +71,8 @@ fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
     ]);
 }
 
-/// Returns the greeting of the service that terminates TLS.
+/// Connects to the service that terminates TLS, and returns the greeting line that its backend
+/// sends.
 pub fn tls_greeting(bed: &TestBed) -> io::Result<String> {
     let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
     let tls = ClientConnection::new(config, CERTIFICATE_HOST_NAME.try_into().unwrap()).unwrap();
@@ -181,8 +182,8 @@ fn idle_connection_is_closed(fixture: &mut Fixture) {
 
 fn failing_connections_raise_warnings(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
-    // Wait longer than usual, because one slow reading of the proxy's counters can delay the next
-    // reading by 20 s.
+    // Double the timeout. If the daemon's poll of HAProxy's counters is slow once, the next poll
+    // can be delayed by 20 s.
     wait_for("the warnings about failing connections", CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
         for port in [29, 35].repeat(4) {
             let _ = fetch_greeting(bed, port);

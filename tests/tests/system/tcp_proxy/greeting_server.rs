@@ -12,17 +12,19 @@ use socket2::{Domain, Socket, Type};
 
 /// The port on which a greeting server sends its name, and then echoes each line.
 pub const GREETING_PORT: u16 = 2525;
-/// The port on which a greeting server expects a PROXY header, and adds its contents to the
-/// greeting.
+/// The port on which the test backend expects a PROXY protocol header. The backend includes the
+/// header's contents in its greeting line.
 pub const PROXY_PROTOCOL_PORT: u16 = 2526;
-/// The type of the PROXY header's extension that describes the client's TLS connection.
+/// The type of the PROXY protocol v2 TLV that describes the client's TLS connection.
 const PP2_TYPE_SSL: u8 = 0x20;
-/// The line that makes a greeting server count a connection as having an open transaction.
+/// A client sends this line to open a simulated transaction. The test backend then counts the
+/// connection as an open transaction.
 const BEGIN_TRANSACTION_LINE: &str = "begin";
 
 /// The test servers on all backend hosts. Each sends a greeting line and then echoes.
 pub struct GreetingServers {
-    /// The backend's name for each open connection that has sent [`BEGIN_TRANSACTION_LINE`].
+    /// One entry per open connection that has sent [`BEGIN_TRANSACTION_LINE`]. The entry is the
+    /// name of the connection's backend.
     open_transactions: Arc<Mutex<Vec<String>>>,
 }
 
@@ -78,8 +80,8 @@ fn greet_and_echo(
     stream.write_all(b"bye\n")
 }
 
-/// Reads a PROXY protocol version 2 header and returns ` SOURCE DESTINATION:PORT`, with ` tls` for
-/// a TLS client.
+/// Reads a PROXY protocol v2 header and formats it as ` SOURCE DESTINATION:PORT`. Appends ` tls` if
+/// the client used TLS.
 fn read_proxy_header(stream: &mut TcpStream) -> io::Result<String> {
     let mut fixed = [0; 16];
     stream.read_exact(&mut fixed)?;
@@ -129,7 +131,8 @@ impl Client {
             .unwrap()
     }
 
-    /// Connects until the backend `name` responds, and opens a transaction there.
+    /// Reconnects until a connection reaches the backend `name`, and opens a simulated transaction
+    /// on that connection.
     pub fn begin_transaction_on(bed: &TestBed, port: u16, name: &str) -> Client {
         let mut found = None;
         super::wait_until(&format!("a connection to {name} on port {port}"), || {
@@ -152,7 +155,8 @@ impl Client {
             && self.read_line().is_ok_and(|line| line == text)
     }
 
-    /// Returns whether the proxy closes the connection, without data from either side.
+    /// Waits without sending anything, and returns whether the proxy closes or resets the
+    /// connection before any data arrives.
     pub fn is_closed_by_proxy(&mut self) -> bool {
         match self.0.read(&mut [0]) {
             Ok(len) => len == 0,
@@ -160,7 +164,7 @@ impl Client {
         }
     }
 
-    /// Returns whether nothing arrives for `time`.
+    /// Returns whether the connection stays open and receives no data for the duration `time`.
     pub fn receives_nothing_for(&mut self, time: Duration) -> bool {
         self.0.set_read_timeout(Some(time)).unwrap();
         let result = self.0.peek(&mut [0]);

@@ -25,7 +25,7 @@ const SHORT_PERSISTENCE_PORT: u16 = 26;
 const PREFIX_PERSISTENCE_PORT: u16 = 27;
 const HTTP_SERVICE_PORT: u16 = 80;
 const WEB_BACKEND_PORT: u16 = 9000;
-/// The persistence timeout of the service on the port [`SHORT_PERSISTENCE_PORT`].
+/// The source IP persistence timeout of the service that listens on [`SHORT_PERSISTENCE_PORT`].
 const SHORT_PERSISTENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn build_test_services(lab: &Lab) -> Vec<Service> {
@@ -97,7 +97,8 @@ fn request_backend_name(client: &mut Client) -> String {
     String::from_utf8_lossy(&name).into_owned()
 }
 
-/// For each client: its number, the service port and the backend that it reached.
+/// One entry per client: the client's number, the service port that it connected to, and the name
+/// of the backend that it reached.
 type BackendAssignments = Vec<(u32, u16, String)>;
 
 /// Connects each client to its port, and returns the backends in the same order.
@@ -143,7 +144,8 @@ fn persistence_timeout_starts_after_the_last_connection(fixture: &mut Fixture) {
     );
     assert!(open.half_close_and_read_reply());
     wait_until("the entry to expire", || {
-        // Wait between attempts, because each connection renews the persistence entry.
+        // Sleep between attempts, because each new connection restarts the timeout of the client's
+        // stick table entry.
         std::thread::sleep(SHORT_PERSISTENCE_TIMEOUT * 2);
         fetch_greeting(bed, SHORT_PERSISTENCE_PORT).unwrap() != first
     });
@@ -155,8 +157,8 @@ fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
         .map(|i| (i, STICKY_SERVICE_PORT))
         .chain((0..HTTP_CLIENT_COUNT).map(|i| (i, HTTP_SERVICE_PORT)));
     let assignment = connect_all_clients(&host, &clients.collect::<Vec<_>>());
-    // Each proxy has its own round robin, so after a failover the first backend may get one extra
-    // client per service.
+    // Tolerate a small imbalance. Each HAProxy keeps its own round-robin position, so after a
+    // failover the first backend may get one extra client per service.
     let on_first = assignment.iter().filter(|(.., name)| name == "be1").count();
     assert!(on_first.abs_diff(assignment.len() / 2) <= 2, "{assignment:?}");
 

@@ -14,8 +14,8 @@ use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_
 
 use super::{ENCAPSULATIONS, tunnel_service};
 
-/// The MTU of the router's link to the backend. In IPv6 it leaves less than the minimum MTU of 1280
-/// bytes inside the tunnel.
+/// The MTU of the link from the router to the backend. After encapsulation overhead, the tunnel's
+/// MTU is below the IPv6 minimum of 1280 bytes.
 const NARROW_MTU: u32 = 1300;
 /// The UDP payload that fills an IPv4 packet of 1500 bytes.
 const MTU_SIZED_UDP_PAYLOAD_LEN: usize = 1472;
@@ -86,8 +86,8 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
     assert_full_datagrams_arrive(&bed);
 
     bed.host("router").set_mtu(REMOTE_SEGMENT, NARROW_MTU).unwrap();
-    // The client caches the path MTU to the VIP. GUE is tested second because it needs a smaller
-    // MTU than the first encapsulation, which forces a new discovery.
+    // Test GUE second, because the client caches the path MTU to the VIP. GUE needs a smaller MTU
+    // than the first encapsulation, so it forces a new path MTU discovery.
     for at in all {
         wait_for("a response", CLUSTER_STATE_WAIT_TIMEOUT, || {
             bed.client().run_in_namespace(|| get(at, "/", RESPONSE_TIMEOUT)).map_err(|e| format!("{at}: {e}"))
