@@ -26,7 +26,7 @@ pub struct Config {
     pub election_seed: u64,
     /// A random number for this node's Raft id. It is used only if the node has to create a new
     /// Raft store.
-    pub raft_id_incarnation: u64,
+    pub raft_id_random_part: u64,
     /// How a pair without a witness behaves when the two balancers lose contact.
     pub two_node_partition_policy: PairPolicy,
 }

@@ -101,7 +101,7 @@ pub struct OwnershipDirector {
     /// How often each group's preferred node has lost ownership of the group. This is kept across
     /// terms.
     flap_damping: FlapDamping,
-    readiness_owner_selector: ReadinessOwnerSelector,
+    owner_selector_by_readiness: ReadinessOwnerSelector,
 }
 
 /// A proposed change of ownership. An assignment has the new epoch and the new owner. A release has
@@ -123,7 +123,7 @@ pub struct OwnershipDecision {
 /// A balancer with a working data path. Its links are all up, or the other balancers have lost
 /// links too.
 #[derive(Clone, Copy, Debug)]
-struct OperationalNode {
+struct WorkingBalancer {
     node: NodeId,
     /// Whether the node's forwarding tables are recent enough for it to take a new group.
     has_recent_forwarding_tables: bool,
@@ -188,7 +188,7 @@ impl OwnershipDirector {
         for group in &state.groups {
             let candidates = self.candidates(group, &operational, now);
             let candidates = self
-                .readiness_owner_selector
+                .owner_selector_by_readiness
                 .best_candidates(group, candidates, &drained, state, lease_core, now);
             if let Some(change) =
                 self.decide_group_owner(group, state, &candidates, &mut load, lease_core, now)
@@ -197,7 +197,7 @@ impl OwnershipDirector {
                 out.push(OwnershipDecision { change, reason });
             }
         }
-        self.readiness_owner_selector.retain_existing_groups(state);
+        self.owner_selector_by_readiness.retain_existing_groups(state);
         self.pending_handovers.retain_existing_groups(|id| state.group(id).is_some());
         self.last_proposals.retain(|id, (proposal, _)| {
             state.group(*id).is_some_and(|g| g.epoch <= proposal.ownership_epoch)
@@ -213,7 +213,7 @@ impl OwnershipDirector {
     /// Another balancer still reaches those backends, so the fault may be on the owner and the
     /// group may soon fail over.
     pub fn suspect_health_checks(&self, state: &State, now: Instant) -> BTreeSet<(GroupId, NodeId)> {
-        self.readiness_owner_selector.suspect_health_checks(state, now)
+        self.owner_selector_by_readiness.suspect_health_checks(state, now)
     }
 
     /// Records that a change could not be proposed, so that it is retried without delay.
@@ -325,7 +325,7 @@ impl OwnershipDirector {
         state: &State,
         lease_core: &LeaseCore,
         now: Instant,
-    ) -> (Vec<OperationalNode>, Vec<OwnerCandidate>) {
+    ) -> (Vec<WorkingBalancer>, Vec<OwnerCandidate>) {
         let floor = self.min_log_index_for_new_owner(now);
         let me = lease_core.raft_id();
         let mut all: Vec<(NodeId, SelfHealth, u64)> = Vec::new();
@@ -369,20 +369,20 @@ impl OwnershipDirector {
             }
             all.retain(|(node, ..)| !is_drained(node));
         }
-        let operational = |(node, health, installed): (NodeId, SelfHealth, u64)| OperationalNode {
+        let operational = |(node, health, installed): (NodeId, SelfHealth, u64)| WorkingBalancer {
             node,
             has_recent_forwarding_tables: installed >= floor,
             reaches_gateway: reaches_gateway(&health),
             has_lost_backend_link: degraded,
         };
-        let mut out: Vec<OperationalNode> = all.into_iter().map(operational).collect();
+        let mut out: Vec<WorkingBalancer> = all.into_iter().map(operational).collect();
         out.sort_by_key(|a| (a.node != me.node(), a.node));
         (out, drained)
     }
 
     /// Records the time at which each node became eligible, and the time at which its gateway's
     /// reachability last changed.
-    fn track_eligibility(&mut self, operational: &[OperationalNode], now: Instant) {
+    fn track_eligibility(&mut self, operational: &[WorkingBalancer], now: Instant) {
         self.all_nodes_lost_backend_link = operational.iter().any(|a| a.has_lost_backend_link);
         let is_operational = |node: &NodeId| operational.iter().any(|a| a.node == *node);
         self.gateway_reachability.retain(|node, _| is_operational(node));
@@ -422,7 +422,7 @@ impl OwnershipDirector {
     fn candidates(
         &self,
         group: &GroupState,
-        operational: &[OperationalNode],
+        operational: &[WorkingBalancer],
         now: Instant,
     ) -> Vec<OwnerCandidate> {
         let lasts = |(reaches_gateway, since): &(bool, Instant), r| {
@@ -476,7 +476,10 @@ impl OwnershipDirector {
             Some(node) => Some(node),
             None => choose_owner(group, prefer, candidates, load, followers.as_deref()),
         };
-        if lost && synced.is_empty() && self.synced_standby_may_appear(state, candidates, lease_core, now) {
+        if lost
+            && synced.is_empty()
+            && self.should_wait_for_synced_standby(state, candidates, lease_core, now)
+        {
             return None;
         }
         let drained = group.owner.is_some_and(|owner| state.drained.contains(&owner));
@@ -495,12 +498,12 @@ impl OwnershipDirector {
                     return None;
                 }
                 let stays = target == Some(owner) || (target.is_none() && alive);
-                if stays && !lease_core.is_released_by(owner, own) {
+                if stays && !lease_core.is_group_released_by_node(owner, own) {
                     return None;
                 }
                 // Safety (release rule, see `crate::lease`): stop granting first, and reassign the
                 // group only after the owner has released it or its last grant has expired.
-                lease_core.revoke_group(own, now);
+                lease_core.revoke_group_lease(own, now);
                 if !lease_core.can_reassign_group(own, now) {
                     return None;
                 }
@@ -537,7 +540,7 @@ impl OwnershipDirector {
         followers: Option<&[NodeId]>,
     ) -> bool {
         let own = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
-        group.owner.is_some_and(|owner| lease_core.is_released_by(owner, own))
+        group.owner.is_some_and(|owner| lease_core.is_group_released_by_node(owner, own))
             && followers.is_none_or(<[_]>::is_empty)
     }
 
@@ -564,7 +567,7 @@ impl OwnershipDirector {
 
     /// Returns whether a balancer that has the group's flows may still appear. Just after an
     /// election, the first heartbeats of the other nodes are still arriving.
-    fn synced_standby_may_appear(
+    fn should_wait_for_synced_standby(
         &self,
         state: &State,
         candidates: &[OwnerCandidate],
@@ -604,7 +607,7 @@ impl OwnershipDirector {
         };
         let why = match () {
             () if stepping_down || self.leaving_nodes.contains(&owner) || drained => HandoverReason::Leaving,
-            () if self.readiness_owner_selector.replacement_reason(group).is_some() => {
+            () if self.owner_selector_by_readiness.replacement_reason(group).is_some() => {
                 HandoverReason::Leaving
             }
             () if group.wanted.is_some() => HandoverReason::Switchover,
@@ -612,8 +615,10 @@ impl OwnershipDirector {
         };
         // If the handover began under an earlier leader, the owner has released the group and has
         // no flows left to send.
-        let has_released = lease_core
-            .is_released_by(owner, GroupOwnership { group: group.id, ownership_epoch: group.epoch });
+        let has_released = lease_core.is_group_released_by_node(
+            owner,
+            GroupOwnership { group: group.id, ownership_epoch: group.epoch },
+        );
         is_serving
             && !has_released
             && self.pending_handovers.must_wait((group.id, group.epoch), to, followers, why, now)

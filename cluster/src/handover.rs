@@ -14,10 +14,10 @@ use crate::time::Instant;
 
 /// How long an operator's switchover waits for the new owner to receive the flows. Sending a full
 /// flow table takes about a second.
-const SWITCHOVER_FLOW_TIMEOUT: Duration = Duration::from_secs(5);
+const SWITCHOVER_FLOW_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a departing owner waits for the flows to be sent. A clean shutdown may take at most 10
 /// s.
-const SHUTDOWN_FLOW_TIMEOUT: Duration = Duration::from_secs(2);
+const SHUTDOWN_FLOW_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a group is being handed over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ impl PendingHandovers {
         self.waiting_since.insert(group, (to, since));
         let timeout = match why {
             HandoverReason::Preference => None,
-            HandoverReason::Switchover => Some(SWITCHOVER_FLOW_TIMEOUT),
-            HandoverReason::Leaving => Some(SHUTDOWN_FLOW_TIMEOUT),
+            HandoverReason::Switchover => Some(SWITCHOVER_FLOW_SYNC_TIMEOUT),
+            HandoverReason::Leaving => Some(SHUTDOWN_FLOW_SYNC_TIMEOUT),
         };
         let has_flows = followers.is_none_or(|f| f.contains(&to));
         let must_wait = !has_flows && timeout.is_none_or(|p| now.duration_since(since) < p);

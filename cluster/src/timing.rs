@@ -212,7 +212,7 @@ impl Timing {
     /// Returns the settings in which `other` differs, as the field name, the local value and the
     /// other value. Leases are safe only between nodes with equal settings. Differences below one
     /// microsecond are ignored.
-    pub fn differing_settings(&self, other: &Timing) -> Vec<(&'static str, String, String)> {
+    pub fn mismatched_timing_settings(&self, other: &Timing) -> Vec<(&'static str, String, String)> {
         // This runs for every received heartbeat, so return early in the common case.
         if self == other {
             return Vec::new();
@@ -233,7 +233,7 @@ impl Timing {
 
     /// Returns the fastest and slowest clock rates, including slewing, in millionths of real time.
     fn clock_rate_bounds(&self) -> (u64, u64) {
-        rate_bounds_for_drift(self.max_clock_drift_ppm.max(CHRONY_SLEW_PPM))
+        clock_rate_range_for_drift(self.max_clock_drift_ppm.max(CHRONY_SLEW_PPM))
     }
 
     /// Returns the fastest and slowest clock rates at which a lease still expires before a new
@@ -242,7 +242,7 @@ impl Timing {
     fn safe_clock_rate_bounds(&self) -> (u64, u64) {
         let all = self.clock_rate_bounds();
         if self.lease_margin_at_clock_rates(all).is_zero() {
-            rate_bounds_for_drift(self.max_clock_drift_ppm)
+            clock_rate_range_for_drift(self.max_clock_drift_ppm)
         } else {
             all
         }
@@ -265,12 +265,12 @@ impl Timing {
     /// Returns the maximum time that another node's clock can gain on the local clock, due to
     /// drift, during the local duration `passed`.
     pub fn max_peer_clock_lead(&self, passed: Duration) -> Duration {
-        self.lengthen_for_drift(passed).saturating_sub(passed)
+        self.add_clock_drift_margin(passed).saturating_sub(passed)
     }
 
     /// Lengthens the duration `left` by the worst-case clock drift. When the result has elapsed on
     /// the local clock, at least `left` has elapsed on every other node's clock.
-    pub fn lengthen_for_drift(&self, left: Duration) -> Duration {
+    pub fn add_clock_drift_margin(&self, left: Duration) -> Duration {
         let (plus, minus) = self.clock_rate_bounds();
         let nanos = left.as_nanos() * u128::from(plus) / u128::from(minus) + 1;
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
@@ -299,8 +299,8 @@ impl Timing {
     ///
     /// Safety (grant rule): if another node measures the shortened duration from the same moment,
     /// that duration ends before `left` ends on this node, for any drift within `drift_ppm`.
-    pub fn shorten_for_drift(&self, left: Duration) -> Duration {
-        let (plus, minus) = rate_bounds_for_drift(self.max_clock_drift_ppm);
+    pub fn subtract_clock_drift_margin(&self, left: Duration) -> Duration {
+        let (plus, minus) = clock_rate_range_for_drift(self.max_clock_drift_ppm);
         let nanos = left.as_nanos() * u128::from(minus) / u128::from(plus);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
@@ -308,7 +308,7 @@ impl Timing {
 
 /// Returns the fastest and slowest rates of a clock that drifts by up to `ppm`, in millionths of
 /// real time.
-fn rate_bounds_for_drift(ppm: u32) -> (u64, u64) {
+fn clock_rate_range_for_drift(ppm: u32) -> (u64, u64) {
     (MILLION + u64::from(ppm), MILLION - u64::from(ppm))
 }
 
@@ -433,7 +433,7 @@ mod tests {
         fn duration_shortened_for_clock_drift_expires_before_the_original(left in 0u64..10_000_000_000, drift_ppm in 0u32..200_000) {
             let t = Timing { max_clock_drift_ppm: drift_ppm, ..Timing::default() };
             let rho = f64::from(drift_ppm) / 1e6;
-            let theirs = t.shorten_for_drift(Duration::from_nanos(left)).as_nanos() as f64 / (1.0 - rho);
+            let theirs = t.subtract_clock_drift_margin(Duration::from_nanos(left)).as_nanos() as f64 / (1.0 - rho);
             prop_assert!(theirs <= left as f64 / (1.0 + rho) + 1.0);
         }
     }

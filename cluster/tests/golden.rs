@@ -81,10 +81,10 @@ fn find_missing_fields(
 }
 
 fn assert_fields_preserved(old: &Value, bytes: &[u8], ignored_keys: &[&str], what: &str) {
-    assert_preserved_in_format(1, old, bytes, ignored_keys, what);
+    assert_reencoding_keeps_fields(1, old, bytes, ignored_keys, what);
 }
 
-fn assert_preserved_in_format(format: u8, old: &Value, bytes: &[u8], ignored_keys: &[&str], what: &str) {
+fn assert_reencoding_keeps_fields(format: u8, old: &Value, bytes: &[u8], ignored_keys: &[&str], what: &str) {
     assert_eq!(bytes[0], format, "{what}: a node of the release that wrote it could not read it any more");
     let new: Value = serde_json::from_slice(&bytes[1..]).unwrap();
     let mut lost = Vec::new();
@@ -118,13 +118,13 @@ fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
             // Re-encoding an old command must not raise its replication format version, even if
             // this release adds an informational field to it.
             assert!(bytes[0] <= format, "{name}");
-            assert_preserved_in_format(bytes[0], &json, &command.encode(), &[], name);
+            assert_reencoding_keeps_fields(bytes[0], &json, &command.encode(), &[], name);
         }
         assert_eq!(text.lines().count(), commands);
         let (bytes, json) = parse_encoded_line(&self::read_golden_text(&format!("../v{format}/state.txt")));
         let state = State::decode(&bytes).unwrap();
         assert_eq!((state.users.len(), state.certificates.len()), (1, 1));
-        assert_preserved_in_format(format, &json, &state.encode(), &[], "the state");
+        assert_reencoding_keeps_fields(format, &json, &state.encode(), &[], "the state");
     }
 }
 
@@ -217,7 +217,7 @@ fn golden_store_opens_and_replays_without_data_loss() {
             _ => &entry.context,
         };
         match payload.is_empty() {
-            true => state.skip_empty_log_entry(entry.index),
+            true => state.advance_past_empty_log_entry(entry.index),
             // The log also contains rejected commands, so ignore the result.
             false => _ = state.apply(entry.index, &Command::decode(payload).unwrap()),
         }
@@ -314,7 +314,7 @@ fn golden_follower_and_witness_heartbeats_decode_unchanged() {
         (echo.instance_id, echo.sent_at, echo.term),
         (0x1111_2222_3333_4444, Instant(77_000_000_123), 9)
     );
-    assert_eq!(beat.other_timeline_ack, Some(echo));
+    assert_eq!(beat.diverged_log_heartbeat_ack, Some(echo));
     assert_eq!((beat.released_groups[0].group, beat.released_groups[0].ownership_epoch), (GroupId(2), 6));
     assert_eq!((beat.groups_with_synced_flows, beat.synced_standbys), (vec![GroupId(1), GroupId(3)], None));
     let empty = Heartbeat::decode(&golden_datagram("beat_of_an_empty_store")).unwrap();

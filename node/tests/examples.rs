@@ -71,13 +71,13 @@ fn every_key_of_the_examples_is_documented() {
 /// list the valid keys.
 const NODE_WITH_UNKNOWN_KEYS: &str = "zzzzzz = 1\n[service]\nzzzzzz = 1\n[inside]\nzzzzzz = 1\n[cluster]\nzzzzzz = 1\n[[cluster.peer]]\nzzzzzz = 1\n\
      [timing]\nzzzzzz = 1\n[admin]\nlisten = \"192.0.2.1:7801\"\nzzzzzz = 1\n[metrics]\nzzzzzz = 1\n[owner_hook]\nzzzzzz = 1\n[log]\nzzzzzz = 1\n";
-const DOCUMENT_WITH_UNKNOWN_KEYS: &str = "zzzzzz = 1\n[[group]]\nzzzzzz = 1\n[[service]]\nzzzzzz = 1\n[service.health]\nzzzzzz = 1\n\
+const CLUSTER_CONFIG_WITH_UNKNOWN_KEYS: &str = "zzzzzz = 1\n[[group]]\nzzzzzz = 1\n[[service]]\nzzzzzz = 1\n[service.health]\nzzzzzz = 1\n\
      [[service.backend]]\nzzzzzz = 1\n";
 
 #[test]
 fn every_accepted_configuration_key_is_documented() {
     let node = NodeConfig::parse("node.toml", NODE_WITH_UNKNOWN_KEYS).unwrap_err().mistakes;
-    let document = document::parse("services.toml", DOCUMENT_WITH_UNKNOWN_KEYS).unwrap_err().mistakes;
+    let document = document::parse("services.toml", CLUSTER_CONFIG_WITH_UNKNOWN_KEYS).unwrap_err().mistakes;
     let lists: Vec<&str> = node
         .iter()
         .chain(&document)

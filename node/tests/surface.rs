@@ -377,7 +377,10 @@ fn sample_cli_json_outputs() -> Vec<(&'static str, Value)> {
         ("service show", to_json_value(json::to_cli_json(&service))),
         (
             "backend list",
-            to_json_value([json::ListedBackend { service: text(), backend: json::to_cli_json(&backend) }]),
+            to_json_value([json::BackendListJsonRow {
+                service: text(),
+                backend: json::to_cli_json(&backend),
+            }]),
         ),
         ("apply", to_json_value(json::to_cli_json(&change))),
         ("backend drain", to_json_value(admin_change)),

@@ -62,8 +62,8 @@ const GROUP_ID_WORD_INDEX: usize = 0;
 const OWNERSHIP_EPOCH_WORD_INDEX: usize = 1;
 pub(crate) const ARP_REPLY_UNTIL_WORD_INDEX: usize = 2;
 const FORWARD_UNTIL_WORD_INDEX: usize = 3;
-/// Index of the flag that [`LeaseTable::record_misdirected_packet`] sets.
-const MISDIRECTED_FLAG_WORD_INDEX: usize = 4;
+/// Index of the flag that [`LeaseTable::record_packet_without_lease`] sets.
+const PACKET_WITHOUT_LEASE_WORD_INDEX: usize = 4;
 
 /// Lease cells in memory that is shared with the eBPF program.
 pub trait EbpfSharedLeaseMemory: std::fmt::Debug + Send + Sync {
@@ -97,7 +97,7 @@ impl LeaseTable {
 
     /// Creates a lease table in memory that the eBPF program reads. Writes take effect there
     /// immediately, without a system call.
-    pub fn with_shared_cells(cells: Arc<dyn EbpfSharedLeaseMemory>) -> Self {
+    pub fn with_ebpf_shared_memory(cells: Arc<dyn EbpfSharedLeaseMemory>) -> Self {
         LeaseTable { lease_storage: LeaseStorage::Shared(cells) }
     }
 
@@ -139,14 +139,14 @@ impl LeaseTable {
 
     /// Records that a packet for `group` was dropped because this node has no lease, which means
     /// that its sender still considers this node the owner. The eBPF program sets the same flag.
-    pub fn record_misdirected_packet(&self, group: u32) {
-        self.lease_words_for_group(group)[MISDIRECTED_FLAG_WORD_INDEX].store(1, Ordering::Relaxed);
+    pub fn record_packet_without_lease(&self, group: u32) {
+        self.lease_words_for_group(group)[PACKET_WITHOUT_LEASE_WORD_INDEX].store(1, Ordering::Relaxed);
     }
 
     /// Returns whether a packet for `group` has arrived without a lease since the previous call,
     /// and clears the flag.
-    pub fn take_misdirected_flag(&self, group: u32) -> bool {
-        let word = &self.lease_words_for_group(group)[MISDIRECTED_FLAG_WORD_INDEX];
+    pub fn take_packet_without_lease_flag(&self, group: u32) -> bool {
+        let word = &self.lease_words_for_group(group)[PACKET_WITHOUT_LEASE_WORD_INDEX];
         word.load(Ordering::Relaxed) != 0 && word.swap(0, Ordering::Relaxed) != 0
     }
 

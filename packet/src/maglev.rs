@@ -68,7 +68,7 @@ impl Maglev {
     pub fn with_size(size: u32, seed: u32, members: &[WeightedBackend]) -> Maglev {
         let size = next_prime(size);
         let mut slots = vec![EMPTY_SLOT; size as usize].into_boxed_slice();
-        let mut fill_states = initial_fill_states(size, seed, members);
+        let mut fill_states = initial_backend_fill_states(size, seed, members);
         let greatest = fill_states.iter().map(|t| t.weight).max().unwrap_or(0);
         for state in &mut fill_states {
             state.slot_claim_credit = greatest - state.weight;
@@ -133,7 +133,7 @@ impl Maglev {
     }
 
     /// Returns how many Maglev slots each of the first `members` backends has, for display.
-    pub fn slots_per_member(&self, members: usize) -> Vec<u32> {
+    pub fn slot_count_per_backend(&self, members: usize) -> Vec<u32> {
         let mut shares = vec![0; members];
         for &index in &self.slots {
             if let Some(share) = shares.get_mut(usize::from(index)) {
@@ -173,7 +173,7 @@ impl BackendFillState {
 }
 
 /// Returns the initial fill state of the members with non-zero weight, sorted by ID.
-fn initial_fill_states(size: u32, seed: u32, members: &[WeightedBackend]) -> Vec<BackendFillState> {
+fn initial_backend_fill_states(size: u32, seed: u32, members: &[WeightedBackend]) -> Vec<BackendFillState> {
     // Cap the weights to prevent overflow. Filling the table uses a counter per backend that stays
     // below twice the highest weight.
     const MAX_WEIGHT: u32 = u32::MAX / 4;
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
     use crate::plan::MAX_BACKENDS;
 
-    fn members_with_weights(weights: impl IntoIterator<Item = u32>) -> Vec<WeightedBackend> {
+    fn test_backends_with_weights(weights: impl IntoIterator<Item = u32>) -> Vec<WeightedBackend> {
         weights.into_iter().zip(1..).map(|(weight, id)| WeightedBackend { id, weight }).collect()
     }
 
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn table_is_empty_when_all_weights_are_zero() {
-        for members in [members_with_weights([]), members_with_weights([0, 0])] {
+        for members in [test_backends_with_weights([]), test_backends_with_weights([0, 0])] {
             let table = Maglev::new(1, &members);
             assert!(table.is_empty());
             assert_eq!(table.lookup(0xffff_ffff), None);
@@ -252,8 +252,8 @@ mod tests {
     #[test]
     fn equal_weights_differ_by_at_most_one_slot() {
         for n in [1, 2, 3, 10, 40, 41, 163, 164, 200] {
-            let members = members_with_weights(vec![5; n]);
-            let shares = Maglev::new(7, &members).slots_per_member(n);
+            let members = test_backends_with_weights(vec![5; n]);
+            let shares = Maglev::new(7, &members).slot_count_per_backend(n);
             let (least, most) = (shares.iter().min().unwrap(), shares.iter().max().unwrap());
             assert!(most - least <= 1, "{n} backends: {least}..{most}");
         }
@@ -264,24 +264,24 @@ mod tests {
         let mut weights = vec![1000; 600];
         weights[10] = 1;
         weights[11] = 0;
-        let members = members_with_weights(weights);
-        let shares = Maglev::new(7, &members).slots_per_member(members.len());
+        let members = test_backends_with_weights(weights);
+        let shares = Maglev::new(7, &members).slot_count_per_backend(members.len());
         assert!(shares[10] >= 1);
         assert_eq!(shares[11], 0);
     }
 
     #[test]
     fn largest_maglev_table_has_no_empty_slots() {
-        let members = members_with_weights(vec![1; MAX_BACKENDS]);
+        let members = test_backends_with_weights(vec![1; MAX_BACKENDS]);
         let table = Maglev::new(7, &members);
-        assert_eq!(table.slots_per_member(MAX_BACKENDS).iter().sum::<u32>(), table.size());
+        assert_eq!(table.slot_count_per_backend(MAX_BACKENDS).iter().sum::<u32>(), table.size());
         assert!(!table.is_empty());
     }
 
     /// All nodes and releases must build the same table, so these values must never change.
     #[test]
     fn table_matches_the_known_answer() {
-        let table = Maglev::with_size(13, 42, &members_with_weights([1, 2, 3]));
+        let table = Maglev::with_size(13, 42, &test_backends_with_weights([1, 2, 3]));
         let slots: Vec<u16> = (0..13).map(|slot| table.backend_in_slot(slot).unwrap()).collect();
         assert_eq!(slots, EXPECTED_SLOTS);
     }
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn removing_a_backend_moves_few_other_slots() {
         for (n, limit) in [(3, 0.03), (10, 0.03), (40, 0.03), (100, 0.02), (600, 0.03)] {
-            let before = members_with_weights(vec![1; n]);
+            let before = test_backends_with_weights(vec![1; n]);
             let mut after = before.clone();
             after[n / 2].weight = 0;
             // Both tables have the same size, so that only the algorithm's disruption is measured.
@@ -312,11 +312,11 @@ mod tests {
 
         #[test]
         fn slot_counts_are_proportional_to_backend_weights(weights in proptest::collection::vec(0u32..=100, 1..60), seed in any::<u32>()) {
-            let members = members_with_weights(weights.clone());
+            let members = test_backends_with_weights(weights.clone());
             let table = Maglev::new(seed, &members);
             let sum: u32 = weights.iter().sum();
             prop_assume!(sum > 0);
-            for (weight, share) in weights.iter().zip(table.slots_per_member(members.len())) {
+            for (weight, share) in weights.iter().zip(table.slot_count_per_backend(members.len())) {
                 let ideal = f64::from(table.size()) * f64::from(*weight) / f64::from(sum);
                 // Rounding causes an error of less than two slots: each backend gets at least one
                 // slot, and the last round of filling the table is incomplete.
@@ -330,7 +330,7 @@ mod tests {
             weights in proptest::collection::vec(0u32..=10, 1..50), seed in any::<u32>(), turn in any::<usize>(),
         ) {
             prop_assume!(weights.iter().any(|w| *w > 0));
-            let listed = members_with_weights(weights);
+            let listed = test_backends_with_weights(weights);
             let mut turned = listed.clone();
             turned.rotate_left(turn % listed.len());
             turned.reverse();
@@ -344,7 +344,7 @@ mod tests {
         fn removing_a_weighted_backend_moves_few_other_slots(
             weights in proptest::collection::vec(1u32..=10, 3..40), seed in any::<u32>(), who in any::<usize>(),
         ) {
-            let before = members_with_weights(weights);
+            let before = test_backends_with_weights(weights);
             let who = who % before.len();
             let mut after = before.clone();
             after[who].weight = 0;

@@ -51,7 +51,7 @@ impl Port {
     }
 
     /// Returns the interfaces of a data path that has this number of inside networks.
-    pub fn all_for_inside_networks(networks: usize) -> &'static [Port] {
+    pub fn ports_for_inside_network_count(networks: usize) -> &'static [Port] {
         &Port::ALL[..=networks.min(Port::MAX_INSIDE_NETWORKS)]
     }
 }

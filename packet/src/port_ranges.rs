@@ -41,7 +41,7 @@ impl<T: Copy> PortRanges<T> {
                 if outer.range == range || outer.range.last < range.last || !may_nest(outer.value, value) {
                     return Err((outer.value, value));
                 }
-                emit_uncovered_range(&mut pieces, outer, u32::from(range.first));
+                append_remaining_ports_of_range(&mut pieces, outer, u32::from(range.first));
             }
             open.push(RangeBeingFlattened { range, value, first_uncovered_port: u32::from(range.first) });
         }
@@ -70,7 +70,7 @@ fn finish_ranges_ending_before<T: Copy>(
 ) {
     while let Some(inner) = open.pop_if(|open| u32::from(open.range.last) < port) {
         let end = u32::from(inner.range.last) + 1;
-        emit_uncovered_range(pieces, &inner, end);
+        append_remaining_ports_of_range(pieces, &inner, end);
         if let Some(outer) = open.last_mut() {
             outer.first_uncovered_port = end;
         }
@@ -79,7 +79,11 @@ fn finish_ranges_ending_before<T: Copy>(
 
 /// Appends the ports of the range `open` that are not in `pieces` yet, up to but not including
 /// `end`.
-fn emit_uncovered_range<T: Copy>(pieces: &mut Vec<(PortRange, T)>, open: &RangeBeingFlattened<T>, end: u32) {
+fn append_remaining_ports_of_range<T: Copy>(
+    pieces: &mut Vec<(PortRange, T)>,
+    open: &RangeBeingFlattened<T>,
+    end: u32,
+) {
     if open.first_uncovered_port < end {
         pieces.push((
             PortRange { first: open.first_uncovered_port as u16, last: (end - 1) as u16 },

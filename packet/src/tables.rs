@@ -118,11 +118,11 @@ pub struct Service {
     pub snat_addresses: Vec<IpAddr>,
     /// Source address of ICMP errors sent to backends: the inside VIP if there is one, otherwise
     /// the VIP.
-    pub backend_icmp_source: IpAddr,
-    current_maglev_table: Arc<MaglevWithMembers>,
+    pub icmp_source_towards_backends: IpAddr,
+    current_maglev_table: Arc<MaglevTableWithBackends>,
     /// The Maglev table from before the backends changed, or `None` if the service is not in
     /// transition between two tables.
-    previous_maglev_table: Option<Arc<MaglevWithMembers>>,
+    previous_maglev_table: Option<Arc<MaglevTableWithBackends>>,
 }
 
 /// A backend of a service.
@@ -146,12 +146,12 @@ pub struct Backend {
 
 /// A Maglev table together with the backend IDs and weights that it was built from.
 #[derive(Debug)]
-pub(crate) struct MaglevWithMembers {
+pub(crate) struct MaglevTableWithBackends {
     members: Vec<WeightedBackend>,
     maglev: Maglev,
 }
 
-impl MaglevWithMembers {
+impl MaglevTableWithBackends {
     pub(crate) fn maglev(&self) -> &Maglev {
         &self.maglev
     }
@@ -205,14 +205,14 @@ impl Service {
 
     /// Returns whether the engine closes both ends of the connections to a dead backend without
     /// waiting for a packet.
-    pub(crate) fn closes_idle_connections(&self) -> bool {
+    pub(crate) fn resets_dead_backend_connections_eagerly(&self) -> bool {
         self.protocol == Protocol::Tcp
             && self.dead_backend_policy == DeadBackendPolicy::Reset
             && self.tracks_all_flows
     }
 
     /// Returns whether each datagram is scheduled separately, without flow tracking.
-    pub(crate) fn is_per_datagram(&self) -> bool {
+    pub(crate) fn schedules_each_datagram_separately(&self) -> bool {
         self.scheduler == Scheduler::PerDatagram
     }
 
@@ -280,13 +280,13 @@ impl Service {
     }
 
     /// Returns the current Maglev table.
-    pub(crate) fn current_maglev_table(&self) -> &Arc<MaglevWithMembers> {
+    pub(crate) fn current_maglev_table(&self) -> &Arc<MaglevTableWithBackends> {
         &self.current_maglev_table
     }
 
     /// Returns the Maglev table from before the transition, or `None` if the service is not in
     /// transition.
-    pub(crate) fn previous_maglev_table(&self) -> Option<&Arc<MaglevWithMembers>> {
+    pub(crate) fn previous_maglev_table(&self) -> Option<&Arc<MaglevTableWithBackends>> {
         self.previous_maglev_table.as_ref()
     }
 
@@ -385,7 +385,12 @@ impl ForwardingTables {
     /// Returns the indices of the `nat-transparent` service and backend that respond from this
     /// address and port.
     #[inline]
-    pub fn transparent_backend(&self, address: IpAddr, port: u16, protocol: Protocol) -> Option<(u16, u16)> {
+    pub fn find_transparent_nat_backend(
+        &self,
+        address: IpAddr,
+        port: u16,
+        protocol: Protocol,
+    ) -> Option<(u16, u16)> {
         let alone = self.service_by_backend.get(&(address, port, protocol)).copied();
         if alone.is_some() || self.backend_port_ranges.is_empty() {
             return alone;
@@ -546,13 +551,13 @@ impl ForwardingTables {
             }
         }
         let usable = self.check_backends(&mut plan, &name)?;
-        self.register_response_sources(&plan, &name, index)?;
+        self.register_backend_reply_addresses(&plan, &name, index)?;
 
         let current = maglev_members(&plan.backends, plan.maglev_keyed_by_address.0, |b| b.weight);
         let base =
             maglev_members(&plan.backends, plan.maglev_keyed_by_address.1, |b| b.previous_maglev_weight);
         let before = old.get(&plan.id);
-        let known: Vec<&Arc<MaglevWithMembers>> = before
+        let known: Vec<&Arc<MaglevTableWithBackends>> = before
             .iter()
             .flat_map(|s| [Some(&s.current_maglev_table), s.previous_maglev_table.as_ref()])
             .flatten()
@@ -612,7 +617,12 @@ impl ForwardingTables {
                 })
                 .collect(),
             snat_addresses: snat,
-            backend_icmp_source: group.inside_vips.iter().find(same_family).copied().unwrap_or(plan.vip),
+            icmp_source_towards_backends: group
+                .inside_vips
+                .iter()
+                .find(same_family)
+                .copied()
+                .unwrap_or(plan.vip),
             current_maglev_table: current,
             previous_maglev_table: base,
             name: plan.name,
@@ -682,7 +692,7 @@ impl ForwardingTables {
 
     /// Registers the backend addresses and ports that a `nat-transparent` service's responses come
     /// from.
-    fn register_response_sources(
+    fn register_backend_reply_addresses(
         &mut self,
         plan: &ServicePlan,
         name: &str,
@@ -780,7 +790,7 @@ impl ForwardingTables {
         }
         for (key @ (address, port, protocol), backend) in gone {
             self.transparent_backends.insert(address, ());
-            if port != 0 && self.transparent_backend(address, port, protocol).is_none() {
+            if port != 0 && self.find_transparent_nat_backend(address, port, protocol).is_none() {
                 self.service_by_backend.insert(key, backend);
             }
         }
@@ -878,13 +888,13 @@ fn maglev_members(
 /// Returns the Maglev table for `members`, reusing one from `known` if it has the same members.
 fn build_or_reuse_maglev_table(
     members: Vec<WeightedBackend>,
-    known: &[&Arc<MaglevWithMembers>],
-) -> Arc<MaglevWithMembers> {
+    known: &[&Arc<MaglevTableWithBackends>],
+) -> Arc<MaglevTableWithBackends> {
     if let Some(table) = known.iter().find(|t| t.members == members) {
         return Arc::clone(table);
     }
     let maglev = Maglev::new(HASH_SEED, &members);
-    Arc::new(MaglevWithMembers { members, maglev })
+    Arc::new(MaglevTableWithBackends { members, maglev })
 }
 
 fn plan_error(what: &str, value: impl std::fmt::Display, reason: String) -> PlanError {

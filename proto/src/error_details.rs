@@ -43,7 +43,7 @@ struct RpcAny {
 
 /// Creates a gRPC status with `problems` as its details. If the problems do not all fit, the last
 /// one states how many were omitted. The status message summarises the first problem.
-pub fn status_with_problems(code: Code, problems: Vec<Problem>) -> Status {
+pub fn grpc_status_with_error_details(code: Code, problems: Vec<Problem>) -> Status {
     let message = summarize_problems(&problems);
     let value = Refusal { problems: truncate_to_grpc_trailer(problems) }.encode_to_vec();
     let details = RpcStatus {
@@ -87,7 +87,7 @@ pub fn truncate_text(text: &str) -> String {
 }
 
 /// Returns the problems in the details of `status`, or an empty list if it has none.
-pub fn problems_from_status(status: &Status) -> Vec<Problem> {
+pub fn error_details_from_grpc_status(status: &Status) -> Vec<Problem> {
     let Ok(details) = RpcStatus::decode(status.details()) else { return Vec::new() };
     details
         .details
@@ -142,9 +142,10 @@ mod tests {
             reason: "is no port".into(),
             action: "give one".into(),
         };
-        let sent = status_with_problems(Code::InvalidArgument, vec![problem.clone(), Problem::default()]);
+        let sent =
+            grpc_status_with_error_details(Code::InvalidArgument, vec![problem.clone(), Problem::default()]);
         assert_eq!(sent.message(), "service[web].port = 0: is no port; give one (and 1 more)");
-        assert_eq!(problems_from_status(&sent), vec![problem, Problem::default()]);
+        assert_eq!(error_details_from_grpc_status(&sent), vec![problem, Problem::default()]);
     }
 
     #[test]
@@ -155,10 +156,10 @@ mod tests {
             reason: "is wrong".into(),
             action: "mend it".into(),
         };
-        let sent = status_with_problems(Code::InvalidArgument, (0..1000).map(long).collect());
+        let sent = grpc_status_with_error_details(Code::InvalidArgument, (0..1000).map(long).collect());
         // Percent-encoding may triple the message, and Base64 adds a third to the details.
         assert!(sent.message().len() * 3 + sent.details().len() * 4 / 3 < 16 << 10);
-        let found = problems_from_status(&sent);
+        let found = error_details_from_grpc_status(&sent);
         assert!(found.len() > 50 && found[0] == long(0) && found[1].value.len() < 1000, "{}", found.len());
         assert!(format_problem(&found[found.len() - 1]).contains(&format!("{} more", 1001 - found.len())));
     }
@@ -173,14 +174,18 @@ mod tests {
 
     #[test]
     fn a_status_without_details_has_no_problems() {
-        assert!(problems_from_status(&Status::unavailable("no leader")).is_empty());
+        assert!(error_details_from_grpc_status(&Status::unavailable("no leader")).is_empty());
         assert!(
-            problems_from_status(&Status::with_details(Code::Internal, "x", invalid_details().into()))
-                .is_empty()
+            error_details_from_grpc_status(&Status::with_details(
+                Code::Internal,
+                "x",
+                malformed_grpc_status_details().into()
+            ))
+            .is_empty()
         );
     }
 
-    fn invalid_details() -> Vec<u8> {
+    fn malformed_grpc_status_details() -> Vec<u8> {
         vec![0xff; 7]
     }
 }

@@ -33,7 +33,7 @@ const ACME_SERVER_PORT: u16 = 14_000;
 /// Timeout for fetching an `http-01` challenge response.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The server rejects the nonce of every Nth request, even if the nonce is valid.
-const REJECT_NONCE_EVERY: u64 = 7;
+const REQUESTS_PER_NONCE_REJECTION: u64 = 7;
 
 /// How the ACME server behaves towards its clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -101,7 +101,7 @@ struct HttpRequest {
 /// An HTTP response: status code, headers and body.
 type HttpReply = (u16, Vec<(&'static str, String)>, String);
 
-fn problem_reply(status: u16, kind: &str, detail: &str) -> HttpReply {
+fn acme_error_response(status: u16, kind: &str, detail: &str) -> HttpReply {
     let kind = format!("urn:ietf:params:acme:error:{kind}");
     (status, Vec::new(), json!({ "type": kind, "detail": detail, "status": status }).to_string())
 }
@@ -256,16 +256,16 @@ impl AcmeServer {
             ("HEAD", "nonce") => (200, Vec::new(), String::new()),
             ("POST", _) => match self.verify_request(request) {
                 Ok((account, payload)) => self.handle_post(account, &parts, &payload),
-                Err(problem_reply) => problem_reply,
+                Err(acme_error_response) => acme_error_response,
             },
-            _ => problem_reply(404, "malformed", "there is no such resource"),
+            _ => acme_error_response(404, "malformed", "there is no such resource"),
         }
     }
 
     /// Verifies a signed request and returns the signing account and the payload (RFC 8555 §6.2 to
     /// 6.5).
     fn verify_request(&self, request: &HttpRequest) -> Result<(usize, Value), HttpReply> {
-        let wrong = |why: &str| problem_reply(400, "malformed", why);
+        let wrong = |why: &str| acme_error_response(400, "malformed", why);
         let jws: Value =
             serde_json::from_slice(&request.body).map_err(|_| wrong("the request body is not valid JSON"))?;
         let protected =
@@ -278,14 +278,16 @@ impl AcmeServer {
         let mut locked_state = self.lock_state();
         locked_state.request_count += 1;
         let known = protected["nonce"].as_str().is_some_and(|nonce| locked_state.nonces.remove(nonce));
-        if !known || locked_state.request_count.is_multiple_of(REJECT_NONCE_EVERY) {
-            return Err(problem_reply(400, "badNonce", "invalid nonce, retry with a new one"));
+        if !known || locked_state.request_count.is_multiple_of(REQUESTS_PER_NONCE_REJECTION) {
+            return Err(acme_error_response(400, "badNonce", "invalid nonce, retry with a new one"));
         }
         let (account, point) = match protected["kid"].as_str() {
             Some(kid) => {
                 let number = kid.rsplit('/').next().and_then(|n| n.parse::<usize>().ok());
                 let found = number.and_then(|n| Some((n, locked_state.account_keys.get(n)?.clone())));
-                found.ok_or_else(|| problem_reply(400, "accountDoesNotExist", "there is no such account"))?
+                found.ok_or_else(|| {
+                    acme_error_response(400, "accountDoesNotExist", "there is no such account")
+                })?
             }
             None if request.path == "/account" => {
                 let (x, y) = (decode_base64(&protected["jwk"]["x"]), decode_base64(&protected["jwk"]["y"]));
@@ -299,7 +301,7 @@ impl AcmeServer {
         let signature = decode_base64(&jws["signature"]).unwrap_or_default();
         let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &point);
         key.verify(signed.as_bytes(), &signature)
-            .map_err(|_| problem_reply(403, "unauthorized", "invalid signature"))?;
+            .map_err(|_| acme_error_response(403, "unauthorized", "invalid signature"))?;
         if account == locked_state.account_keys.len() {
             locked_state.account_keys.push(point);
         }
@@ -314,14 +316,14 @@ impl AcmeServer {
         {
             let own = self.lock_state().orders.get(order).is_some_and(|order| order.account_index == account);
             if !own {
-                return problem_reply(404, "malformed", "there is no such order");
+                return acme_error_response(404, "malformed", "there is no such order");
             }
         }
         match (parts, number(1), number(2)) {
             (["account"], ..) if payload["termsOfServiceAgreed"] != true => {
-                problem_reply(403, "userActionRequired", "the terms of service must be accepted")
+                acme_error_response(403, "userActionRequired", "the terms of service must be accepted")
             }
-            (["account"], ..) if !self.has_valid_external_binding(account, payload) => problem_reply(
+            (["account"], ..) if !self.has_valid_external_binding(account, payload) => acme_error_response(
                 403,
                 "unauthorized",
                 "the new account is bound to none of the known external accounts",
@@ -344,7 +346,7 @@ impl AcmeServer {
             (["certificate", _], Some(order), _) => {
                 (200, Vec::new(), self.lock_state().orders[order].certificate.clone().unwrap_or_default())
             }
-            _ => problem_reply(404, "malformed", "there is no such resource"),
+            _ => acme_error_response(404, "malformed", "there is no such resource"),
         }
     }
 
@@ -373,7 +375,7 @@ impl AcmeServer {
     fn new_order(&self, account: usize, payload: &Value) -> HttpReply {
         let behaviour = self.lock_state().behaviour.clone();
         if let AcmeBehaviour::RejectsOrders(why, rest) = behaviour {
-            let (status, _, body) = problem_reply(429, "rateLimited", &why);
+            let (status, _, body) = acme_error_response(429, "rateLimited", &why);
             return (status, vec![("Retry-After", rest.to_string())], body);
         }
         let identifiers = payload["identifiers"].as_array().cloned().unwrap_or_default();
@@ -479,11 +481,15 @@ impl AcmeServer {
     fn finalize_order(&self, number: usize, payload: &Value) -> HttpReply {
         let state: Value = serde_json::from_str(&self.order_json(number)).unwrap();
         if state["status"] != "ready" {
-            return problem_reply(403, "orderNotReady", "not all host names have been validated");
+            return acme_error_response(403, "orderNotReady", "not all host names have been validated");
         }
         let request = decode_base64(&payload["csr"]).unwrap_or_default();
         let Ok(mut request) = CertificateSigningRequestParams::from_der(&request.into()) else {
-            return problem_reply(400, "badCSR", "the CSR cannot be parsed or has an invalid signature");
+            return acme_error_response(
+                400,
+                "badCSR",
+                "the CSR cannot be parsed or has an invalid signature",
+            );
         };
         let requested_hosts: BTreeSet<String> = (request.params.subject_alt_names.iter())
             .map(|name| match name {
@@ -495,7 +501,11 @@ impl AcmeServer {
         if requested_hosts
             != locked_state.orders[number].challenges.iter().map(|record| record.host.clone()).collect()
         {
-            return problem_reply(400, "badCSR", "the host names in the CSR differ from those in the order");
+            return acme_error_response(
+                400,
+                "badCSR",
+                "the host names in the CSR differ from those in the order",
+            );
         }
         let now = OffsetDateTime::now_utc();
         request.params.not_before = now - Duration::from_secs(60);

@@ -29,11 +29,11 @@ pub const ROUTED_VIPS: [IpAddr; 2] = [
 
 /// Starts BIRD on a host. Dropping the returned process stops it.
 pub fn start_bird(lab: &Lab, host: &str) -> Process {
-    start_with_edited_config(lab, host, |text| text)
+    start_bird_with_edited_config(lab, host, |text| text)
 }
 
 /// Like [`start_bird`], but `edit` changes the text of the configuration first.
-pub fn start_with_edited_config(lab: &Lab, host: &str, edit: impl FnOnce(String) -> String) -> Process {
+pub fn start_bird_with_edited_config(lab: &Lab, host: &str, edit: impl FnOnce(String) -> String) -> Process {
     let bfd_ms =
         std::env::var(BFD_INTERVAL_ENV_VAR).ok().and_then(|ms| ms.parse().ok()).unwrap_or(BFD_INTERVAL_MS);
     let text = if host == ROUTER_HOST { ROUTER_CONFIG } else { BALANCER_CONFIG };
@@ -80,7 +80,7 @@ pub fn power_off(cluster: &mut Cluster, bird: Process, node: &str) -> Instant {
         cluster.lab.unplug_cable(node, &interface.segment).unwrap();
     }
     bird.sigkill();
-    cluster.kill_without_death_notice(node);
+    cluster.kill_daemon_and_monitor(node);
     at
 }
 

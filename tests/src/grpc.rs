@@ -11,7 +11,10 @@ use crate::pki::IssuedCertificate;
 
 /// Runs `talk` on its own Tokio runtime inside `host`, so that its sockets belong to the host's
 /// network namespace.
-pub fn block_on_in_host<R: Send, F: Future<Output = R>>(host: &Host, talk: impl FnOnce() -> F + Send) -> R {
+pub fn block_on_in_network_namespace<R: Send, F: Future<Output = R>>(
+    host: &Host,
+    talk: impl FnOnce() -> F + Send,
+) -> R {
     host.run_in_namespace(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(talk())

@@ -26,7 +26,7 @@ use crate::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
 /// File name, in the lab's directory, of the CA certificate that signed the certificates of
 /// [`start_cluster`].
 pub const CA_FILE: &str = "ca.pem";
-/// Port on which [`serve_request_headers`] listens.
+/// Port on which [`start_header_echo_backend`] listens.
 pub const HEADER_ECHO_PORT: u16 = 9000;
 /// Index of the column `status` in `show stat` (HAProxy's management guide, section 9.1).
 const HAPROXY_STAT_STATUS_COLUMN: usize = 17;
@@ -69,7 +69,7 @@ pub fn start_cluster_with_machine_usage(
     let mut bed = TestBed::new_stopped(machine, StandardTopology::default());
     prepare(&mut bed);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let wanted = document(&bed.cluster.lab);
     let refused = bed.cluster.try_apply_config("lb1", &wanted.to_toml()).unwrap();
     assert!(refused.stderr.contains("komainu certificate add"), "{refused:?}");
@@ -162,7 +162,7 @@ pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
 
 /// Returns the witness's `status --json` with the owner's counters. It retries, because the
 /// counters are missing whenever the owner responds late.
-pub fn status_with_counters(bed: &TestBed) -> Value {
+pub fn wait_for_status_with_counters(bed: &TestBed) -> Value {
     wait_for("the owner's counters", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status: Value = bed.cluster.run_cli_and_parse_json("wit", &["status"]).unwrap();
         if status["services"][0]["counters_known"] == true { Ok(status) } else { Err(status.to_string()) }
@@ -239,7 +239,7 @@ pub fn all_proxy_pids(bed: &TestBed) -> BTreeSet<i32> {
 
 /// Waits until each balancer runs exactly one HAProxy process, whose PID is not in `old`. Until a
 /// reload has finished, either the old or the new process may accept a connection.
-pub fn wait_for_replaced_proxies(bed: &TestBed, old: &BTreeSet<i32>) {
+pub fn wait_until_proxies_are_replaced(bed: &TestBed, old: &BTreeSet<i32>) {
     wait_for("the proxy processes to be replaced", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let now = ["lb1", "lb2"].map(|node| proxy_pids(bed, node));
         let is_new = |all: &Vec<i32>| all.len() == 1 && !old.contains(&all[0]);
@@ -254,7 +254,7 @@ pub fn wait_for_replaced_proxies(bed: &TestBed, old: &BTreeSet<i32>) {
 
 /// Starts a backend that responds to each request with the request line and headers that it
 /// received.
-pub fn serve_request_headers(host: &Host) -> SocketAddr {
+pub fn start_header_echo_backend(host: &Host) -> SocketAddr {
     start_http_backend(host, HEADER_ECHO_PORT, |head| Some(head.to_owned()))
 }
 

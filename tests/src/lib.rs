@@ -32,7 +32,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, find_test_binary};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, find_binary_under_test,
+};
 use komainu_lab::pcap::Capture;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, Topology, addr};
@@ -59,7 +61,7 @@ pub const RELAXED_TIMING_TOML: &str = "[timing]\nbeat_ms = 60\nlease_ms = 240\ne
 pub const RELAXED_LEASE_DURATION: Duration = Duration::from_millis(240);
 /// Text that a node logs when it is notified that a peer's daemon has died (a death notice).
 pub const DEATH_NOTICE_LOG: &str = "the komainu process of another node has exited";
-/// Name of the VIP group of [`web_document`].
+/// Name of the VIP group of [`standard_web_cluster_config`].
 pub const GROUP_NAME: &str = "web";
 /// If this environment variable is set, the service network is captured to a pcap file in each
 /// lab's directory. Only useful together with `KOMAINU_LAB_KEEP`.
@@ -134,9 +136,12 @@ impl TestBed {
         let mut vips = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
         vips.extend(addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER));
         let watch = VipMonitor::start(&lab, &vips, VIP_PROBE_INTERVAL).unwrap();
-        let cluster =
-            Cluster::with_data_path(lab, find_test_binary().unwrap(), configured_data_path().as_deref())
-                .unwrap();
+        let cluster = Cluster::with_data_path(
+            lab,
+            find_binary_under_test().unwrap(),
+            configured_data_path().as_deref(),
+        )
+        .unwrap();
         if machine != MachineUsage::Exclusive {
             cluster
                 .node_names()
@@ -168,7 +173,7 @@ impl TestBed {
     /// backend is up. Returns the owner's name.
     pub fn form_cluster(&mut self, document: impl FnOnce(&Lab) -> ClusterConfigBuilder) -> String {
         self.cluster.start_all().unwrap();
-        self.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        self.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let document = document(&self.cluster.lab);
         self.cluster.apply_config("lb1", &document).unwrap();
         let owner = self.wait_for_owner();
@@ -176,9 +181,9 @@ impl TestBed {
         owner
     }
 
-    /// Starts the default test bed: [`web_document`] on the standard topology.
+    /// Starts the default test bed: [`standard_web_cluster_config`] on the standard topology.
     pub fn start_web_cluster(machine: MachineUsage) -> TestBed {
-        TestBed::start(machine, StandardTopology::default(), web_document)
+        TestBed::start(machine, StandardTopology::default(), standard_web_cluster_config)
     }
 
     /// Returns the lab host called `name`.
@@ -240,7 +245,7 @@ impl TestBed {
 
     /// Waits until the VIP monitor has probed each VIP `rounds` more times. Returns the number of
     /// ARP and neighbour discovery messages that claimed a VIP during that time.
-    pub fn count_vip_claims_over_probes(&self, rounds: u64) -> usize {
+    pub fn probe_vips_and_count_claims(&self, rounds: u64) -> usize {
         let watch = self.vip_monitor.as_ref().expect("the VIP monitor has already been stopped");
         let before = watch.claim_log().claims.len();
         assert!(
@@ -277,24 +282,24 @@ pub fn vip(family: usize) -> IpAddr {
     addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[family]
 }
 
-/// Returns the address of the HTTP service in [`web_document`].
+/// Returns the address of the HTTP service in [`standard_web_cluster_config`].
 pub fn http_address(family: usize) -> SocketAddr {
     (vip(family), HTTP_PORT).into()
 }
 
-/// Returns the address of the TCP echo service in [`web_document`].
+/// Returns the address of the TCP echo service in [`standard_web_cluster_config`].
 pub fn tcp_echo_address(family: usize) -> SocketAddr {
     (vip(family), ECHO_PORT).into()
 }
 
-/// Returns the address of the UDP echo service in [`web_document`].
+/// Returns the address of the UDP echo service in [`standard_web_cluster_config`].
 pub fn udp_echo_address(family: usize) -> SocketAddr {
     (vip(family), ECHO_PORT).into()
 }
 
 /// Returns a cluster configuration with `nat` services for IPv4 and IPv6: `web` and `web6` (HTTP),
 /// `talk` and `talk6` (TCP echo), `echo` and `echo6` (UDP echo).
-pub fn web_document(lab: &Lab) -> ClusterConfigBuilder {
+pub fn standard_web_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for (family, suffix) in ["", "6"].into_iter().enumerate() {
         for (name, port, protocol, backend_port) in [
@@ -323,9 +328,9 @@ pub fn with_tolerant_health_checks(service: Service) -> Service {
     Service { health_toml: health, ..service }
 }
 
-/// Returns [`web_document`] as TOML, with one extra IPv4 service that `change` has modified.
+/// Returns [`standard_web_cluster_config`] as TOML, with one extra IPv4 service that `change` has modified.
 pub fn toml_with_extra_service(lab: &Lab, change: impl FnOnce(&mut Service)) -> String {
     let mut service = standard::standard_service(lab, "extra", vip(0), 8081, "tcp", "nat", BACKEND_HTTP_PORT);
     change(&mut service);
-    web_document(lab).with_service(service).to_toml()
+    standard_web_cluster_config(lab).with_service(service).to_toml()
 }

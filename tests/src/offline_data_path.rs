@@ -80,9 +80,9 @@ pub enum SegmentFlags {
 
 /// A next-hop table that resolves every destination to one MAC address on the service port.
 #[derive(Clone, Copy, Debug)]
-pub struct SingleNextHop(pub Mac);
+pub struct FixedMacNextHopLookup(pub Mac);
 
-impl NextHopLookup for SingleNextHop {
+impl NextHopLookup for FixedMacNextHopLookup {
     fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
         NextHop::Resolved { port: Port::Service, next_hop: destination, mac: self.0 }
     }

@@ -23,7 +23,7 @@ use nix::sys::resource::{UsageWho, getrusage};
 use serde::Serialize;
 use socket2::SockRef;
 
-use crate::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document};
+use crate::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip};
 
 /// Number of backends per service.
 const BACKENDS_PER_SERVICE: u32 = 10;
@@ -95,7 +95,8 @@ impl ScaleTest {
     /// # Errors
     /// Fails if the cluster does not form or rejects the configuration.
     pub fn run(&self) -> Result<ScaleResults> {
-        let mut bed = TestBed::start(MachineUsage::Exclusive, StandardTopology::default(), initial_document);
+        let mut bed =
+            TestBed::start(MachineUsage::Exclusive, StandardTopology::default(), initial_scale_test_config);
         let listener_guard = WildcardListener::start(bed.host("be1"), &bed.cluster.lab)?;
         for balancer in ["lb1", "lb2"] {
             let to = (BACKEND_NETWORK.into(), NETWORK_PREFIX_LEN);
@@ -121,10 +122,11 @@ impl ScaleTest {
         let epoch_before = epoch(&bed)?;
 
         let mut figures = ScaleResults { backend_count: self.backend_count, ..ScaleResults::default() };
-        figures.config_check_cpu_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["check", "-f", &file]))?;
+        figures.config_check_cpu_ms =
+            measure_child_process_cpu_ms(|| run_cli(&bed, &owner, &["check", "-f", &file]))?;
         let stream = bed.start_udp_stream();
         let begun = Instant::now();
-        figures.apply_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["apply", "-f", &file]))?;
+        figures.apply_ms = measure_child_process_cpu_ms(|| run_cli(&bed, &owner, &["apply", "-f", &file]))?;
         let mut status_duration = Duration::ZERO;
         let up = wait_for("all backends to be up", TEST_STEP_TIMEOUT, || {
             // Poll rarely. The status lists every backend, and producing it takes CPU time away
@@ -145,15 +147,15 @@ impl ScaleTest {
         figures.owner_changes = epoch(&bed)?.saturating_sub(epoch_before);
         up?;
 
-        figures.status_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["status"]))?;
-        figures.export_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["export"]))?;
+        figures.status_ms = measure_child_process_cpu_ms(|| run_cli(&bed, &owner, &["status"]))?;
+        figures.export_ms = measure_child_process_cpu_ms(|| run_cli(&bed, &owner, &["export"]))?;
         figures.backend_failover_ms = measure_backend_failure(&mut bed)?.as_millis() as u64;
         drop((hogs, listener_guard));
         Ok(figures)
     }
 
     fn document(&self, lab: &Lab) -> ClusterConfigBuilder {
-        let mut document = initial_document(lab);
+        let mut document = initial_scale_test_config(lab);
         for first in (0..self.backend_count).step_by(BACKENDS_PER_SERVICE as usize) {
             let number = first / BACKENDS_PER_SERVICE;
             let backends = (first..self.backend_count.min(first + BACKENDS_PER_SERVICE)).map(|n| {
@@ -173,7 +175,7 @@ impl ScaleTest {
 }
 
 /// Returns the initial cluster configuration.
-fn initial_document(lab: &Lab) -> ClusterConfigBuilder {
+fn initial_scale_test_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut usual = standard::standard_service(
         lab,
         DEFAULT_HEALTH_CHECK_SERVICE,
@@ -184,7 +186,7 @@ fn initial_document(lab: &Lab) -> ClusterConfigBuilder {
         BACKEND_HTTP_PORT,
     );
     usual.health_toml.clear();
-    web_document(lab).with_service(usual)
+    standard_web_cluster_config(lab).with_service(usual)
 }
 
 /// Kills a backend and returns for how long requests fail.
@@ -213,7 +215,7 @@ fn run_cli(bed: &TestBed, node: &str, args: &[&str]) -> Result<CliOutput> {
 }
 
 /// Returns the CPU time in milliseconds of the child processes that `run` waits for.
-fn child_cpu_ms(run: impl FnOnce() -> Result<CliOutput>) -> Result<u64> {
+fn measure_child_process_cpu_ms(run: impl FnOnce() -> Result<CliOutput>) -> Result<u64> {
     let taken = || {
         let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
         let us = |t: nix::sys::time::TimeVal| t.tv_sec() * 1_000_000 + t.tv_usec();

@@ -156,7 +156,7 @@ impl SoakTest {
             let operator = (what, at.elapsed().as_millis() as u64);
             thread::sleep(MEASUREMENT_INTERVAL.saturating_sub(begun.elapsed()));
             let (churned, stream) = (churn.stop(), stream.stop());
-            let status = require_cluster(&mut cluster)?.status(&owner)?;
+            let status = komainu_cluster_or_error(&mut cluster)?.status(&owner)?;
             let group = status.group(GROUP_NAME).context("the group is missing from the status")?;
             let lap = IntervalResult {
                 owner: group.owner.clone().unwrap_or_default(),
@@ -248,12 +248,12 @@ impl SoakReport {
     }
 }
 
-fn require_cluster(komainu: &mut KomainuCluster) -> Result<&mut komainu_lab::cluster::Cluster> {
+fn komainu_cluster_or_error(komainu: &mut KomainuCluster) -> Result<&mut komainu_lab::cluster::Cluster> {
     komainu.cluster().context("the soak test needs a Komainu cluster")
 }
 
 fn owner_epoch(komainu: &mut KomainuCluster, owner: &str) -> Result<u64> {
-    let status = require_cluster(komainu)?.status(owner)?;
+    let status = komainu_cluster_or_error(komainu)?.status(owner)?;
     Ok(status.group(GROUP_NAME).context("the group is missing from the status")?.epoch)
 }
 
@@ -262,7 +262,7 @@ fn owner_epoch(komainu: &mut KomainuCluster, owner: &str) -> Result<u64> {
 fn simulate_operator_change(komainu: &mut KomainuCluster, owner: &str, number: u32) -> Result<String> {
     let port = (number % 4 == 2).then_some(EXTRA_SERVICE_PORT);
     let document = komainu.cluster_config(port).context("the soak test needs a Komainu configuration")?;
-    let cluster = require_cluster(komainu)?;
+    let cluster = komainu_cluster_or_error(komainu)?;
     let command: &[&str] = match number % 4 {
         0 => &["backend", "drain", DRAINED_BACKEND],
         1 => &["backend", "enable", DRAINED_BACKEND],
@@ -278,7 +278,7 @@ fn simulate_operator_change(komainu: &mut KomainuCluster, owner: &str, number: u
 
 /// Returns the resource usage of each node's process.
 fn measure_resource_usage(komainu: &mut KomainuCluster) -> Result<BTreeMap<String, ResourceUsage>> {
-    let cluster = require_cluster(komainu)?;
+    let cluster = komainu_cluster_or_error(komainu)?;
     let mut all = BTreeMap::new();
     for name in cluster.node_names() {
         let pid = cluster.node_process(&name).pid();

@@ -61,9 +61,9 @@ impl Drop for TunnelEndpoint {
 
 /// A function that takes a packet as received from a tunnel socket, and returns the length of the
 /// outer headers before the inner packet.
-type OuterHeaderLength = fn(&[u8]) -> usize;
+type OuterHeaderLengthFn = fn(&[u8]) -> usize;
 
-fn open_tunnel_sockets() -> io::Result<Vec<(Socket, OuterHeaderLength)>> {
+fn open_tunnel_sockets() -> io::Result<Vec<(Socket, OuterHeaderLengthFn)>> {
     let raw = |domain, protocol| Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)));
     let gue = |any: IpAddr| {
         let at = SocketAddr::new(any, GUE_PORT);
@@ -82,7 +82,7 @@ fn open_tunnel_sockets() -> io::Result<Vec<(Socket, OuterHeaderLength)>> {
         socket.bind(&at.into())?;
         Ok::<_, io::Error>(socket)
     };
-    let sockets: [(Socket, OuterHeaderLength); 4] = [
+    let sockets: [(Socket, OuterHeaderLengthFn); 4] = [
         (raw(Domain::IPV4, IPPROTO_IPIP)?, |packet| usize::from(packet[0] & 0xf) * 4),
         (raw(Domain::IPV6, IPPROTO_IPV6)?, |_| 0),
         (gue(Ipv4Addr::UNSPECIFIED.into())?, |_| GUE_HEADER_LEN),
@@ -120,7 +120,7 @@ fn create_tun_device(vips: [IpAddr; 2]) -> io::Result<File> {
     }
 }
 
-fn decapsulate(socket: &Socket, header: OuterHeaderLength, mut device: File, stop: &AtomicBool) {
+fn decapsulate(socket: &Socket, header: OuterHeaderLengthFn, mut device: File, stop: &AtomicBool) {
     let mut buffer = [MaybeUninit::<u8>::uninit(); 65_536];
     while !stop.load(Ordering::SeqCst) {
         let Ok(len @ 1..) = socket.recv(&mut buffer) else { continue };

@@ -4,7 +4,7 @@
 // A failed setup step should fail the test, so helpers may call `unwrap`.
 #![allow(clippy::unwrap_used)]
 
-use komainu_lab::cluster::find_test_binary;
+use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::chaos::komainu::{ClusterSetup, KomainuCluster};
 use komainu_tests::chaos::{ChaosCase, ClusterType, LongLivedClients, ProductUnderTest};
 
@@ -16,7 +16,7 @@ const CONNECTIONS_PER_MODE: usize = 60;
 fn run_fault_cases(shape: ClusterType, lane: &str, cases: &[ChaosCase]) {
     komainu_lab::clean_up_on_signals();
     let setup = ClusterSetup {
-        binary: find_test_binary().unwrap(),
+        binary: find_binary_under_test().unwrap(),
         cluster_type: shape,
         data_path: lane.to_owned(),
         forwarding_modes: ["nat", "dsr", "nat-transparent"].map(str::to_owned).to_vec(),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, addr};
 use komainu_lab::{Lab, StandardTopology};
 use komainu_packet::lane::af_packet::{AfPacketConfig, AfPacketDataPath, Severity};
-use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfTestLoad};
+use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfPreflightLoadPolicy};
 use komainu_packet::lane::{Counters, DataPathError, DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID, LeaseRenewer};
@@ -268,7 +268,11 @@ fn tc_program_attaches_as_a_filter_on_kernels_without_tcx() {
 fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
     let lab = build_lab();
     let found = lab.host("lb1").run_in_namespace(|| {
-        komainu_packet::lane::run_preflight_checks(DataPathKind::Xdp, &default_config(), EbpfTestLoad::Load)
+        komainu_packet::lane::run_preflight_checks(
+            DataPathKind::Xdp,
+            &default_config(),
+            EbpfPreflightLoadPolicy::Load,
+        )
     });
     let warned = found.iter().find(|f| f.severity == Severity::Warn && f.message.contains("veth"));
     let warned = &warned.unwrap_or_else(|| panic!("{found:?}")).message;
@@ -277,7 +281,11 @@ fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
     }
     // None of the XDP warnings applies to the `tc` data path.
     let found = lab.host("lb1").run_in_namespace(|| {
-        komainu_packet::lane::run_preflight_checks(DataPathKind::Tc, &default_config(), EbpfTestLoad::Load)
+        komainu_packet::lane::run_preflight_checks(
+            DataPathKind::Tc,
+            &default_config(),
+            EbpfPreflightLoadPolicy::Load,
+        )
     });
     assert!(found.iter().all(|f| f.severity == Severity::Note), "{found:?}");
     assert!(found.iter().any(|f| f.message.contains("tcx")), "{found:?}");
@@ -287,7 +295,8 @@ fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
 fn tc_is_chosen_on_a_veth_and_when_another_xdp_program_is_attached() {
     let lab = build_lab();
     let choose = || {
-        lab.host("lb1").run_in_namespace(|| kernel::choose_data_path(&default_config(), EbpfTestLoad::Load))
+        lab.host("lb1")
+            .run_in_namespace(|| kernel::choose_data_path(&default_config(), EbpfPreflightLoadPolicy::Load))
     };
     let choice = choose();
     assert!(choice.kind == DataPathKind::Tc && choice.reason.contains("veth"), "{choice:?}");
@@ -299,7 +308,7 @@ fn tc_is_chosen_on_a_veth_and_when_another_xdp_program_is_attached() {
         kind: DataPathKind::Xdp,
         reason: String::new(),
         is_explicit: false,
-        unavailable_preferred_kind: None,
+        unavailable_preferred_data_path: None,
     };
     for choice in [free, DataPathChoice::explicit(DataPathKind::Xdp)] {
         let (lane, chosen) = lab
@@ -308,7 +317,7 @@ fn tc_is_chosen_on_a_veth_and_when_another_xdp_program_is_attached() {
             .unwrap();
         assert_eq!((lane.kind(), chosen.kind), (DataPathKind::Tc, DataPathKind::Tc));
         assert!(chosen.reason.contains("another XDP program"), "{chosen:?}");
-        assert_eq!(chosen.unavailable_preferred_kind, Some(DataPathKind::Xdp), "{chosen:?}");
+        assert_eq!(chosen.unavailable_preferred_data_path, Some(DataPathKind::Xdp), "{chosen:?}");
     }
     drop(foreign);
 }
@@ -332,7 +341,7 @@ fn tc_is_chosen_over_generic_xdp_without_driver_support() {
         kind: DataPathKind::Xdp,
         reason: String::new(),
         is_explicit: false,
-        unavailable_preferred_kind: None,
+        unavailable_preferred_data_path: None,
     });
     assert_eq!((lane.kind(), choice.kind), (DataPathKind::Tc, DataPathKind::Tc));
     assert!(choice.reason.contains("driver"), "{choice:?}");

@@ -526,7 +526,7 @@ fn ip_forwarding_does_not_duplicate_service_traffic_and_routes_the_rest(kind: Da
         let (host, server) = backend_for_mode(Mode::NatTransparent, family);
         let way = RouteSpec {
             destination: (server, [32, 128][family]),
-            via: addr::service_segment_addresses(addr::node_host_number(1))[family],
+            via: addr::service_segment_addresses(addr::node_ip_host_part(1))[family],
         };
         lab.host("client").add_route(way).unwrap();
         let client = addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[family];

@@ -246,7 +246,10 @@ fn vip_monitor_detects_owners_and_backends_do_not_claim_the_vip() {
     watch.claim_log().assert_one_owner();
     lab.host("lb2").add_address(SERVICE_SEGMENT, v4, 24).unwrap();
     assert!(claims("lb2", v4));
-    assert!(watch.stop().total_overlap_ms() > 0, "the watch did not detect two hosts with the same address");
+    assert!(
+        watch.stop().total_split_brain_ms() > 0,
+        "the watch did not detect two hosts with the same address"
+    );
 }
 
 #[test]

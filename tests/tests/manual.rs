@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use komainu_lab::cluster::find_test_binary;
+use komainu_lab::cluster::find_binary_under_test;
 use toml::{Table, Value};
 
 /// Directories that hold build output, dependencies or files frozen by earlier releases.
@@ -42,7 +42,7 @@ service = { interface = "eth0" }
 /// An invalid key that the test adds to each example of a node configuration file. It makes
 /// `komainu check` stop after reporting the file's errors, so that the command never probes the
 /// test machine's network.
-const STOP_AFTER_PARSING_KEY: &str = "stop_after_parsing";
+const DELIBERATELY_UNKNOWN_CONFIG_KEY: &str = "stop_after_parsing";
 
 /// Commands that only send a request to a node. They are run against a socket that does not exist,
 /// which also detects missing arguments. Other commands could change the test machine, so they are
@@ -300,7 +300,7 @@ fn check_config_example(dir: &Path, example: &str) -> Result<(), String> {
         "-f"
     } else {
         add_missing_keys(&mut table, NODE_DEFAULTS_TOML);
-        table.insert(STOP_AFTER_PARSING_KEY.to_owned(), Value::Boolean(true));
+        table.insert(DELIBERATELY_UNKNOWN_CONFIG_KEY.to_owned(), Value::Boolean(true));
         "-c"
     };
     fs::write(dir.join("example.toml"), table.to_string()).unwrap();
@@ -311,7 +311,7 @@ fn check_config_example(dir: &Path, example: &str) -> Result<(), String> {
     let errors: Vec<String> = (report["findings"].as_array().unwrap().iter())
         .filter(|finding| finding["level"] == "fail")
         .map(ToString::to_string)
-        .filter(|finding| !finding.contains(STOP_AFTER_PARSING_KEY))
+        .filter(|finding| !finding.contains(DELIBERATELY_UNKNOWN_CONFIG_KEY))
         .collect();
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n    ")) }
 }
@@ -340,6 +340,6 @@ fn shell_words(line: &str) -> Vec<String> {
 }
 
 fn run_komainu(dir: &Path, args: &[&str]) -> Output {
-    let mut command = Command::new(find_test_binary().unwrap());
+    let mut command = Command::new(find_binary_under_test().unwrap());
     command.args(args).current_dir(dir).env_remove("KOMAINU_NODE").stdin(Stdio::null()).output().unwrap()
 }

@@ -23,19 +23,19 @@ use crate::state::{Change, Command, Member, State};
 /// How long the node that was chosen to create the cluster (the founder) may be unreachable before
 /// another node replaces it. This is far longer than bootstrapping or a scheduling delay takes,
 /// because two clusters never merge automatically.
-const FOUNDER_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
+const BOOTSTRAP_NODE_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Index and term of the first snapshot. The log starts after this index.
 pub(super) const FIRST_SNAPSHOT_INDEX_AND_TERM: (u64, u64) = (1, 1);
 
 /// This node's choice of the node that creates the cluster (the founder). It is used only while
 /// this node's store is empty.
 #[derive(Debug, Default)]
-pub(super) struct FounderElection {
+pub(super) struct BootstrapNodeElection {
     /// The node that this node has chosen to create the cluster.
     chosen_founder_node: Option<NodeId>,
 }
 
-impl FounderElection {
+impl BootstrapNodeElection {
     /// Updates this node's choice of the node that creates the cluster, and returns whether this
     /// node should now create the cluster itself.
     pub(super) fn should_create_cluster(&mut self, replica: &Replica) -> bool {
@@ -46,13 +46,12 @@ impl FounderElection {
         let configured_peer = |p: &PeerView| replica.config.peers.iter().any(|c| c.id == p.identity.id);
         // Keep waiting for the node that creates the cluster even if it is briefly unreachable.
         // That node may have stalled, and will admit this node when it resumes.
-        let founded = lease_core
-            .peers()
-            .filter(configured_peer)
-            .any(|p| p.cluster_id != 0 && (p.alive || p.since_last_heartbeat < FOUNDER_UNREACHABLE_TIMEOUT));
+        let founded = lease_core.peers().filter(configured_peer).any(|p| {
+            p.cluster_id != 0 && (p.alive || p.since_last_heartbeat < BOOTSTRAP_NODE_UNREACHABLE_TIMEOUT)
+        });
         let present: Vec<_> = lease_core.peers().filter(configured_peer).filter(|p| p.alive).collect();
         if founded {
-            lease_core.set_chosen_founder_node(None);
+            lease_core.set_chosen_bootstrap_node(None);
             return false;
         }
         if present.len() + 1 < majority {
@@ -63,10 +62,9 @@ impl FounderElection {
             // If the node that was chosen to create the cluster has itself chosen another node, it
             // will not create a cluster. This node can therefore safely choose that other node too.
             Some(node) if node != me => {
-                match lease_core
-                    .peer(node)
-                    .filter(|p| p.since_last_heartbeat < FOUNDER_UNREACHABLE_TIMEOUT && p.cluster_id == 0)
-                {
+                match lease_core.peer(node).filter(|p| {
+                    p.since_last_heartbeat < BOOTSTRAP_NODE_UNREACHABLE_TIMEOUT && p.cluster_id == 0
+                }) {
                     Some(p) => Some(p.chosen_founder_node.filter(|s| *s < node).unwrap_or(node)),
                     None => lowest,
                 }
@@ -74,7 +72,7 @@ impl FounderElection {
             _ => lowest,
         };
         self.chosen_founder_node = support;
-        lease_core.set_chosen_founder_node(support);
+        lease_core.set_chosen_bootstrap_node(support);
         let supporters = 1 + present.iter().filter(|p| p.chosen_founder_node == Some(me)).count();
         support == Some(me) && supporters >= majority
     }

@@ -92,7 +92,7 @@ impl Campaign {
         // An error only means that the message does not fit the current state, so it can be
         // ignored.
         let _ = raft.step(message);
-        lease_core.raise_min_term(raft.raft.term);
+        lease_core.reject_leaders_below_term(raft.raft.term);
         if raft.raft.term > term_before {
             self.election_timer.record_vote(now);
         }
@@ -104,7 +104,7 @@ impl Campaign {
     /// Safety (promise rule): a candidate votes for itself, so the promise is checked again here.
     /// It may have been renewed since the pre-vote began. Only a leadership transfer bypasses the
     /// check.
-    pub(super) fn handle_campaign_trigger(&mut self, replica: &mut Replica, message: Message) {
+    pub(super) fn handle_election_trigger_message(&mut self, replica: &mut Replica, message: Message) {
         let now = replica.now.monotonic;
         let lease_core = Arc::clone(&replica.lease_core);
         let mut lease_core = lock_or_panic(&lease_core);
@@ -114,14 +114,14 @@ impl Campaign {
         }
         if transfer
             && (replica.is_installing_snapshot()
-                || !self.leases_outlast_campaign(replica, message.term, &lease_core))
+                || !self.leases_outlast_election(replica, message.term, &lease_core))
         {
             return;
         }
         let raft = &mut replica.raft;
         let term_before = raft.raft.term;
         let _ = raft.step(message);
-        lease_core.raise_min_term(raft.raft.term);
+        lease_core.reject_leaders_below_term(raft.raft.term);
         if raft.raft.state == StateRole::Candidate && raft.raft.term > term_before {
             self.election_timer.record_vote(now);
         }
@@ -131,9 +131,9 @@ impl Campaign {
     /// `term` has asked this node to take over, but a candidate's leases are not renewed, so the
     /// node may wait for one more renewal. After four heartbeat intervals, it starts the election
     /// regardless.
-    fn leases_outlast_campaign(&mut self, replica: &Replica, term: u64, lease_core: &LeaseCore) -> bool {
+    fn leases_outlast_election(&mut self, replica: &Replica, term: u64, lease_core: &LeaseCore) -> bool {
         let (now, timing) = (replica.now.monotonic, &replica.config.timing);
-        let since = self.vote_tracker.record_takeover_request(term, now);
+        let since = self.vote_tracker.record_leadership_transfer_request(term, now);
         let enough = timing.longest_safe_lease().saturating_sub(timing.heartbeat_interval * 2);
         now.duration_since(since) >= timing.heartbeat_interval * 4
             || lease_core.shortest_lease_time_left(now).is_none_or(|left| left >= enough)
@@ -168,7 +168,7 @@ impl Campaign {
 
     /// Starts a Raft election if one is due and this node's promise not to vote has expired
     /// (promise rule).
-    pub(super) fn start_if_due(&mut self, replica: &mut Replica, solo: &StandaloneTracker) {
+    pub(super) fn start_election_if_due(&mut self, replica: &mut Replica, solo: &StandaloneTracker) {
         let now = replica.now.monotonic;
         let lease_core = Arc::clone(&replica.lease_core);
         let mut lease_core = lock_or_panic(&lease_core);
@@ -193,7 +193,7 @@ impl Campaign {
         }
         skip_term_of_wrong_parity(replica);
         let _ = replica.raft.campaign();
-        lease_core.raise_min_term(replica.raft.raft.term);
+        lease_core.reject_leaders_below_term(replica.raft.raft.term);
     }
 
     /// Returns the vote requests to resend, in case a request or its response was lost. They are
@@ -215,7 +215,7 @@ fn must_wait_for_disk(replica: &Replica, solo: &StandaloneTracker) -> bool {
     disk.last_submitted_seq > 0 && disk.last_persisted_seq == 0
         || disk.has_unpersisted_vote()
         || replica.is_installing_snapshot()
-        || disk.last_persisted_seq < solo.timeline_write_seq
+        || disk.last_persisted_seq < solo.standalone_start_write_seq
         || replica.conf_state.voters.len() == 1 && log.persisted < log.last_index()
 }
 

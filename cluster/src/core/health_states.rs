@@ -83,7 +83,7 @@ impl HealthStateTracker {
 
     /// Returns whether new health states should wait for the previous batch. `applied` is the
     /// applied log index.
-    pub(super) fn is_batching(&self, applied: u64, now: Instant) -> bool {
+    pub(super) fn should_delay_health_proposals(&self, applied: u64, now: Instant) -> bool {
         self.last_proposal
             .is_some_and(|(index, at)| applied < index && now.duration_since(at) < MAX_BATCH_DELAY)
     }
@@ -119,7 +119,7 @@ impl HealthStateTracker {
         now: Instant,
     ) -> Vec<HealthUpdate> {
         let seen = select_check_results(state, &self.applied_states, seen);
-        let held = self.initial_health_batcher.backends_to_hold(state, &seen, now);
+        let held = self.initial_health_batcher.backends_with_delayed_health_state(state, &seen, now);
         let waits = |id: &BackendId, health| {
             self.pending_proposals
                 .get(id)

@@ -19,7 +19,7 @@ use crate::time::Instant;
 /// How long the first health check results of a service are held back while its other backends have
 /// no result. Healthy backends respond within a few milliseconds, and clients should not have to
 /// wait for checks that time out.
-const BATCH_TIMEOUT: Duration = Duration::from_millis(300);
+const INITIAL_HEALTH_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Tracks the services whose first health states are being held back.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl InitialHealthBatcher {
     /// Returns the backends in `due` whose first health state should wait to be batched with the
     /// rest of their service. Only the services of the backends in `due` are examined, because the
     /// leader calls this after every event.
-    pub(super) fn backends_to_hold(
+    pub(super) fn backends_with_delayed_health_state(
         &mut self,
         state: &State,
         due: &BTreeMap<BackendId, &HealthObservation>,
@@ -53,7 +53,7 @@ impl InitialHealthBatcher {
             }
             let since = self.batch_start_by_service.get(&service.id).copied().unwrap_or(now);
             waiting.insert(service.id, since);
-            if now.duration_since(since) < BATCH_TIMEOUT {
+            if now.duration_since(since) < INITIAL_HEALTH_BATCH_TIMEOUT {
                 held.extend(known);
             }
         }
@@ -142,7 +142,7 @@ mod tests {
         at_ms: u64,
     ) -> usize {
         let due = seen.iter().map(|o| (o.backend, o)).collect();
-        first.backends_to_hold(state, &due, Instant(at_ms * NANOS_PER_MS)).len()
+        first.backends_with_delayed_health_state(state, &due, Instant(at_ms * NANOS_PER_MS)).len()
     }
 
     #[test]

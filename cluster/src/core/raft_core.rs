@@ -11,7 +11,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType
 use raft::{SnapshotStatus, StateRole};
 
 use super::api::{ClockReading, Output, PendingRequestId, Request, RequestError};
-use super::bootstrap::{self, FounderElection};
+use super::bootstrap::{self, BootstrapNodeElection};
 use super::campaign::Campaign;
 use super::election::ElectionTimer;
 use super::health_states::{self, HealthStateTracker};
@@ -40,7 +40,7 @@ const SHUTDOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of bits by which the ID of a discarded Raft log history is shifted left. A rejoining
 /// node combines the result with the ID of the new history to derive its new Raft id.
-const INCARNATION_SHIFT: u32 = 32;
+const OLD_TIMELINE_ID_SHIFT_BITS: u32 = 32;
 
 /// The state machine for Raft, ownership decisions and membership. See the [module
 /// documentation](super).
@@ -57,7 +57,7 @@ pub struct RaftCore {
     health_states: HealthStateTracker,
     /// The time at which the leader last proposed marking a dead balancer's proxy as not serving.
     proxy_down_proposed_at: Option<Instant>,
-    founder_election: FounderElection,
+    bootstrap_node_election: BootstrapNodeElection,
     standalone_tracker: StandaloneTracker,
 }
 
@@ -88,7 +88,7 @@ impl RaftCore {
             next_timer_at: None,
             health_states: HealthStateTracker::default(),
             proxy_down_proposed_at: None,
-            founder_election: FounderElection::default(),
+            bootstrap_node_election: BootstrapNodeElection::default(),
             standalone_tracker: StandaloneTracker::default(),
         };
         core.update_cluster_state_timers(Some(now.unix_time_ms));
@@ -126,7 +126,7 @@ impl RaftCore {
 
     /// Describes the position of this node's log and the known progress of each other node, for
     /// debugging.
-    pub fn describe_progress(&self) -> String {
+    pub fn describe_replication_progress(&self) -> String {
         let one = |(id, p): (&u64, &raft::Progress)| {
             format!(
                 "{}: {:?} matched {} next {} snapshot {}",
@@ -241,7 +241,7 @@ impl RaftCore {
                 self.campaign.handle_vote_request(&mut self.replica, message);
             }
             MessageType::MsgRequestPreVoteResponse | MessageType::MsgTimeoutNow => {
-                self.campaign.handle_campaign_trigger(&mut self.replica, message);
+                self.campaign.handle_election_trigger_message(&mut self.replica, message);
             }
             MessageType::MsgRequestVoteResponse if self.replica.pending_writes.has_unpersisted_vote() => {
                 self.campaign.vote_tracker.hold_response(message);
@@ -282,7 +282,7 @@ impl RaftCore {
         }
         self.begin_standalone_timeline();
         if !self.is_leader() {
-            self.campaign.start_if_due(&mut self.replica, &self.standalone_tracker);
+            self.campaign.start_election_if_due(&mut self.replica, &self.standalone_tracker);
         }
         self.run_until_idle();
     }
@@ -327,7 +327,7 @@ impl RaftCore {
             self.run_leader_tick();
         } else {
             self.campaign.handle_leader_death(&self.replica);
-            self.campaign.start_if_due(&mut self.replica, &self.standalone_tracker);
+            self.campaign.start_election_if_due(&mut self.replica, &self.standalone_tracker);
             let due_resends = self.campaign.requests_to_resend(&self.replica);
             self.send_messages(due_resends);
         }
@@ -351,7 +351,7 @@ impl RaftCore {
     pub fn handle_orphaned_changes_saved(&mut self, kept: bool, now: ClockReading) {
         self.replica.now = now;
         if !kept {
-            return self.standalone_tracker.record_orphan_save_failure(now.monotonic);
+            return self.standalone_tracker.record_config_backup_failure(now.monotonic);
         }
         self.discard_store_and_rejoin();
         self.run_until_idle();
@@ -362,7 +362,7 @@ impl RaftCore {
     /// [`RequestError::NotLeader`].
     pub fn submit_request(&mut self, request: Request, now: ClockReading) -> PendingRequestId {
         self.replica.now = now;
-        let ticket = self.requests.issue_ticket();
+        let ticket = self.requests.allocate_request_id();
         let me = self.replica.raft_id.node();
         let busy = self.leadership_transfer.is_in_progress()
             || self.requests.is_full()
@@ -401,12 +401,12 @@ impl RaftCore {
 
     /// Returns the latest time at which [`RaftCore::handle_timeout`] must be called.
     pub fn next_deadline(&self) -> Instant {
-        self.next_deadline_with_lock(&self.replica.lock_lease_core())
+        self.next_deadline_given_lease_core(&self.replica.lock_lease_core())
     }
 
     /// Returns the same deadline as [`RaftCore::next_deadline`]. Use this variant if the caller has
     /// already locked `lease_core`.
-    pub fn next_deadline_with_lock(&self, lease_core: &LeaseCore) -> Instant {
+    pub fn next_deadline_given_lease_core(&self, lease_core: &LeaseCore) -> Instant {
         let replica = &self.replica;
         let next = if self.is_leader() {
             self.leadership.next_tick_at
@@ -429,7 +429,7 @@ impl RaftCore {
         let _ = raft.step(message);
         let (term, leader) = (raft.raft.term, raft.raft.leader_id);
         let mut lease_core = lock_or_panic(&self.replica.lease_core);
-        lease_core.raise_min_term(term);
+        lease_core.reject_leaders_below_term(term);
         if leader != raft::INVALID_ID && leader != self.replica.raft_id.0 {
             lease_core.record_election(term);
         }
@@ -446,7 +446,7 @@ impl RaftCore {
         for message in messages {
             assert!(
                 message.get_msg_type() != MessageType::MsgTimeoutNow
-                    || self.leadership_transfer.may_send_timeout_now(&message),
+                    || self.leadership_transfer.may_send_transfer_message(&message),
                 "MsgTimeoutNow must not be sent before the leader has stopped granting leases"
             );
             self.replica.send(message);
@@ -463,8 +463,8 @@ impl RaftCore {
             // that node's cluster. It must not create a new cluster together with a third node
             // whose store is empty too.
             if self.is_store_empty()
-                && !self.standalone_tracker.awaits_rejoin
-                && self.founder_election.should_create_cluster(&self.replica)
+                && !self.standalone_tracker.is_waiting_to_rejoin_cluster
+                && self.bootstrap_node_election.should_create_cluster(&self.replica)
             {
                 self.bootstrap_cluster();
             }
@@ -475,13 +475,13 @@ impl RaftCore {
                 break;
             }
             while self.replica.raft.has_ready() {
-                self.process_ready();
+                self.process_raft_ready();
             }
         }
         self.replica.compact_log();
     }
 
-    fn process_ready(&mut self) {
+    fn process_raft_ready(&mut self) {
         let replica = &mut self.replica;
         let mut ready = replica.raft.ready();
         let number = ready.number();
@@ -517,9 +517,9 @@ impl RaftCore {
         if must_sync && replica.cluster_id != 0 {
             write.hard_state = Some(replica.hard_state.clone());
             write.raft_id = (replica.pending_writes.last_submitted_seq == 0
-                || self.standalone_tracker.awaits_rejoin)
+                || self.standalone_tracker.is_waiting_to_rejoin_cluster)
                 .then_some(replica.raft_id);
-            self.standalone_tracker.awaits_rejoin = false;
+            self.standalone_tracker.is_waiting_to_rejoin_cluster = false;
             write.must_fsync = true;
             write.seq = replica.pending_writes.register_write(number, promise);
             if promise {
@@ -544,7 +544,7 @@ impl RaftCore {
 
     /// Replaces the state with a snapshot from the leader.
     fn install_snapshot(&mut self, snapshot: Snapshot) {
-        let lost = self.requests.abandon_up_to_log_index(snapshot.get_metadata().index);
+        let lost = self.requests.abandon_requests_up_to_index(snapshot.get_metadata().index);
         self.replica.install_snapshot(snapshot);
         self.replica.fail_with_unknown_outcome(lost);
         self.update_cluster_state_timers(Some(self.replica.now.unix_time_ms));
@@ -567,7 +567,7 @@ impl RaftCore {
         for entry in entries {
             let result = match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => {
-                    state.skip_empty_log_entry(entry.index);
+                    state.advance_past_empty_log_entry(entry.index);
                     Ok(CommandOutcome {
                         index: entry.index,
                         revision: state.revision,
@@ -616,7 +616,7 @@ impl RaftCore {
             };
             out.push_back(Output::RequestDone { ticket, result });
         }
-        let done = self.requests.complete_member_requests(&self.replica.conf_state, index);
+        let done = self.requests.complete_membership_requests(&self.replica.conf_state, index);
         out.extend(done.into_iter().map(|(ticket, result)| Output::RequestDone { ticket, result }));
     }
 
@@ -745,7 +745,7 @@ impl RaftCore {
 
     fn stop_leading(&mut self) {
         self.leadership_transfer.cancel();
-        let lost = self.requests.abandon_member_requests();
+        let lost = self.requests.abandon_membership_requests();
         self.replica.fail_with_unknown_outcome(lost);
     }
 
@@ -759,7 +759,7 @@ impl RaftCore {
             // does not look like lost heartbeats.
             self.replica.raft.tick();
             self.leadership.next_tick_at = now.saturating_add(timing.heartbeat_interval);
-            if let Some(message) = self.leadership_transfer.timeout_now_to_resend(&mut self.replica) {
+            if let Some(message) = self.leadership_transfer.transfer_message_to_resend(&mut self.replica) {
                 self.send_messages(vec![message]);
             }
         }
@@ -787,7 +787,7 @@ impl RaftCore {
             self.membership.propose_next_change(&mut self.replica, &mut self.leadership);
             self.assign_groups();
             self.replicate_health_states();
-            self.mark_dead_proxies();
+            self.mark_unreachable_proxies_down();
         }
         self.leadership_transfer.advance(&mut self.replica, &self.leadership, &mut self.ownership_director);
     }
@@ -814,7 +814,7 @@ impl RaftCore {
     fn replicate_health_states(&mut self) {
         let now = self.replica.now.monotonic;
         let replica = &mut self.replica;
-        if self.health_states.is_batching(replica.applied_state.index, now) {
+        if self.health_states.should_delay_health_proposals(replica.applied_state.index, now) {
             return;
         }
         let mut seen = health_states::collect_check_results(
@@ -835,7 +835,7 @@ impl RaftCore {
 
     /// Marks the proxy of an unreachable balancer as not serving, because that balancer cannot
     /// report this itself.
-    fn mark_dead_proxies(&mut self) {
+    fn mark_unreachable_proxies_down(&mut self) {
         let now = self.replica.now.monotonic;
         let replica = &mut self.replica;
         let proposed_recently =
@@ -882,18 +882,19 @@ impl RaftCore {
     }
 
     fn enter_standalone(&mut self, who: &str) {
-        let (timeline, me) = standalone::start_timeline_in_state(&mut self.replica, who);
+        let (timeline, me) = standalone::start_standalone_log_history(&mut self.replica, who);
         let (snapshot, log) = self.replica.first_snapshot(timeline - 1);
         self.restart_with_log(me, log, self.replica.applied_state.index);
         let number = self.replica.persist_first_snapshot(snapshot);
-        self.standalone_tracker.prepare_timeline(timeline, number);
+        self.standalone_tracker.prepare_standalone_log_history(timeline, number);
         self.replica.lock_lease_core().stop_leading();
     }
 
     /// Completes the switch to standalone mode once the first write of the new Raft log is on disk.
     fn begin_standalone_timeline(&mut self) {
-        let Some(timeline) =
-            self.standalone_tracker.take_persisted_timeline(self.replica.pending_writes.last_persisted_seq)
+        let Some(timeline) = self
+            .standalone_tracker
+            .take_persisted_log_history_id(self.replica.pending_writes.last_persisted_seq)
         else {
             return;
         };
@@ -922,8 +923,8 @@ impl RaftCore {
             timeline = to_timeline,
             "{why}: this node discards its store and rejoins as a new member"
         );
-        let salt = to_timeline ^ replica.applied_state.timeline << INCARNATION_SHIFT;
-        let me = RaftId::new(replica.raft_id.node(), replica.derive_incarnation(salt));
+        let salt = to_timeline ^ replica.applied_state.timeline << OLD_TIMELINE_ID_SHIFT_BITS;
+        let me = RaftId::new(replica.raft_id.node(), replica.derive_raft_id_random_part(salt));
         replica.cluster_id = 0;
         replica.applied_state = Arc::new(State::default());
         replica.conf_state = ConfState::default();
@@ -954,7 +955,7 @@ impl RaftCore {
         self.leadership.reset(self.replica.hard_state.term, self.replica.now.monotonic);
         self.leadership_transfer = LeadershipTransfer::default();
         self.ownership_director = OwnershipDirector::default();
-        self.founder_election = FounderElection::default();
+        self.bootstrap_node_election = BootstrapNodeElection::default();
         self.campaign.vote_tracker.reset();
         self.health_states.clear_pending_proposals();
         self.campaign.election_timer.reset(self.replica.now.monotonic);

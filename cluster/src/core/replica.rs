@@ -101,10 +101,10 @@ impl Replica {
                 });
             }
             Some(r) => r.raft_id,
-            None => RaftId::new(config.identity.id, config.raft_id_incarnation),
+            None => RaftId::new(config.identity.id, config.raft_id_random_part),
         };
         let (log, data) = match &restored {
-            Some(r) => (Log::from_restored(r), SnapshotData::decode(&r.snapshot.data)?),
+            Some(r) => (Log::from_restored_store(r), SnapshotData::decode(&r.snapshot.data)?),
             None => (Log::new(), SnapshotData { cluster_id: 0, cluster_state: State::default() }),
         };
         let hard_state = log.hard_state().clone();
@@ -266,7 +266,7 @@ impl Replica {
         );
         let mut state = data.cluster_state;
         if state.index < meta.index {
-            state.skip_empty_log_entry(meta.index);
+            state.advance_past_empty_log_entry(meta.index);
         }
         self.applied_state = Arc::new(state);
         if self.cluster_id == 0 {
@@ -305,7 +305,7 @@ impl Replica {
             }
         }
         if entry.context.is_empty() {
-            state.skip_empty_log_entry(entry.index);
+            state.advance_past_empty_log_entry(entry.index);
             return Ok(CommandOutcome {
                 index: entry.index,
                 revision: state.revision,
@@ -411,8 +411,8 @@ impl Replica {
 
     /// Derives the random part of a new Raft id by mixing `salt` with a random number that was
     /// chosen at startup.
-    pub(super) fn derive_incarnation(&self, salt: u64) -> u64 {
-        let mut z = self.config.raft_id_incarnation.wrapping_add(salt.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    pub(super) fn derive_raft_id_random_part(&self, salt: u64) -> u64 {
+        let mut z = self.config.raft_id_random_part.wrapping_add(salt.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
@@ -440,7 +440,7 @@ impl Replica {
                     let _ = state.apply(entry.index, &decode_command(&entry.data, entry.index));
                 }
                 // Configuration changes are skipped, because the caller decides who votes.
-                _ => state.skip_empty_log_entry(entry.index),
+                _ => state.advance_past_empty_log_entry(entry.index),
             }
         }
         state

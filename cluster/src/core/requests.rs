@@ -24,7 +24,7 @@ pub(super) struct PendingRequests {
     /// Pending leave requests, keyed by the leaving node.
     leave_requests: BTreeMap<NodeId, PendingRequestId>,
     /// The most recently issued request ID (ticket).
-    last_ticket: u64,
+    last_request_id: u64,
 }
 
 /// A pending command that has been appended to the log.
@@ -36,9 +36,9 @@ struct PendingProposal {
 
 impl PendingRequests {
     /// Returns a new request ID (ticket).
-    pub(super) fn issue_ticket(&mut self) -> PendingRequestId {
-        self.last_ticket += 1;
-        PendingRequestId(self.last_ticket)
+    pub(super) fn allocate_request_id(&mut self) -> PendingRequestId {
+        self.last_request_id += 1;
+        PendingRequestId(self.last_request_id)
     }
 
     /// Returns whether the limit on pending commands has been reached.
@@ -69,7 +69,7 @@ impl PendingRequests {
 
     /// Removes and returns the tickets of commands up to `index`. A snapshot has replaced their
     /// entries, so their results are unknown.
-    pub(super) fn abandon_up_to_log_index(&mut self, index: u64) -> Vec<PendingRequestId> {
+    pub(super) fn abandon_requests_up_to_index(&mut self, index: u64) -> Vec<PendingRequestId> {
         let rest = self.commands.split_off(&(index + 1));
         std::mem::replace(&mut self.commands, rest).into_values().map(|proposed| proposed.ticket).collect()
     }
@@ -100,14 +100,14 @@ impl PendingRequests {
 
     /// Removes and returns the tickets of all join and leave requests. Their outcome is unknown
     /// once this node stops leading.
-    pub(super) fn abandon_member_requests(&mut self) -> Vec<PendingRequestId> {
+    pub(super) fn abandon_membership_requests(&mut self) -> Vec<PendingRequestId> {
         let joining = std::mem::take(&mut self.join_requests).into_values();
         joining.chain(std::mem::take(&mut self.leave_requests).into_values()).collect()
     }
 
     /// Completes the join and leave requests that have taken effect in the Raft configuration
     /// `conf`.
-    pub(super) fn complete_member_requests(
+    pub(super) fn complete_membership_requests(
         &mut self,
         conf: &ConfState,
         index: u64,
@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn command_completes_when_the_entry_at_its_index_is_applied() {
         let mut r = PendingRequests::default();
-        let tickets: Vec<PendingRequestId> = (0..4).map(|_| r.issue_ticket()).collect();
+        let tickets: Vec<PendingRequestId> = (0..4).map(|_| r.allocate_request_id()).collect();
         assert_eq!(r.record_proposal(7, 2, tickets[0]), None);
         assert_eq!(r.record_proposal(7, 3, tickets[1]), Some(tickets[0]), "the entry of term 2 was replaced");
         assert_eq!(
@@ -270,22 +270,23 @@ mod tests {
         assert_eq!(r.take_request_for_applied_entry(7, 4), None);
         r.record_proposal(8, 4, tickets[2]);
         r.record_proposal(9, 4, tickets[3]);
-        assert_eq!(r.abandon_up_to_log_index(8), [tickets[2]]);
+        assert_eq!(r.abandon_requests_up_to_index(8), [tickets[2]]);
         assert_eq!(r.take_request_for_applied_entry(9, 4), Some((tickets[3], true)));
     }
 
     #[test]
     fn join_and_leave_complete_when_the_configuration_changes() {
         let mut r = PendingRequests::default();
-        let (joins, leaves, other) = (r.issue_ticket(), r.issue_ticket(), r.issue_ticket());
+        let (joins, leaves, other) =
+            (r.allocate_request_id(), r.allocate_request_id(), r.allocate_request_id());
         let id = |node| RaftId::new(NodeId(node), 1).0;
         r.record_join(NodeId(4), joins);
         r.record_leave(NodeId(2), leaves);
         r.record_leave(NodeId(3), other);
         let conf = ConfState { voters: vec![id(1), id(3)], learners: vec![id(4)], ..ConfState::default() };
         let done: Vec<PendingRequestId> =
-            r.complete_member_requests(&conf, 9).into_iter().map(|(ticket, _)| ticket).collect();
+            r.complete_membership_requests(&conf, 9).into_iter().map(|(ticket, _)| ticket).collect();
         assert_eq!(done, [joins, leaves]);
-        assert_eq!(r.abandon_member_requests(), [other]);
+        assert_eq!(r.abandon_membership_requests(), [other]);
     }
 }

@@ -34,7 +34,7 @@ use crate::time::Instant;
 const PEER_STORE_LOSS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before another attempt to save the configuration changes that this node will discard
 /// when it rejoins its peer.
-const ORPHANED_CHANGES_SAVE_RETRY: Duration = Duration::from_secs(1);
+const DISCARDED_CONFIG_SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of entering, resuming or leaving standalone mode.
 #[derive(Debug, Default)]
@@ -45,9 +45,9 @@ pub(super) struct StandaloneTracker {
     is_probing: bool,
     /// The sequence number of the disk write that starts a new log history (timeline). The node
     /// does nothing in that timeline until the write is on disk.
-    pub(super) timeline_write_seq: u64,
+    pub(super) standalone_start_write_seq: u64,
     /// The ID of the Raft log history that this node is about to start in standalone mode. The
-    /// history starts once the write `timeline_write_seq` is on disk.
+    /// history starts once the write `standalone_start_write_seq` is on disk.
     pending_timeline: Option<u64>,
     /// Whether this process has established that no other machine answers for the cluster's
     /// addresses.
@@ -57,11 +57,11 @@ pub(super) struct StandaloneTracker {
     pub(super) campaign_immediately: bool,
     /// Whether this node has discarded its store and has not joined a cluster since. The next write
     /// must then include its new Raft id.
-    pub(super) awaits_rejoin: bool,
+    pub(super) is_waiting_to_rejoin_cluster: bool,
     /// Before a node discards its Raft log, it saves the configuration changes that would be lost.
     /// This field is `Ok` while that save is in progress, and holds the failure time in `Err` if it
     /// failed.
-    orphaned_changes_save_state: Option<Result<(), Instant>>,
+    discarded_config_save_state: Option<Result<(), Instant>>,
 }
 
 /// A switch into or out of standalone mode that the caller must perform.
@@ -78,8 +78,8 @@ impl StandaloneTracker {
     /// `base_write` is the sequence number of the write that erases the store.
     pub(super) fn after_discarding_log(base_write: u64) -> Self {
         StandaloneTracker {
-            awaits_rejoin: true,
-            timeline_write_seq: base_write,
+            is_waiting_to_rejoin_cluster: true,
+            standalone_start_write_seq: base_write,
             ..StandaloneTracker::default()
         }
     }
@@ -87,8 +87,8 @@ impl StandaloneTracker {
     /// Prepares to start the new log history `timeline`. The node sends no message or heartbeat for
     /// it until the write `base_write` is on disk. Otherwise a crash and restart could produce two
     /// different logs with the same timeline ID.
-    pub(super) fn prepare_timeline(&mut self, timeline: u64, base_write: u64) {
-        self.timeline_write_seq = base_write;
+    pub(super) fn prepare_standalone_log_history(&mut self, timeline: u64, base_write: u64) {
+        self.standalone_start_write_seq = base_write;
         self.no_other_host_claims_vips = true;
         self.campaign_immediately = true;
         self.pending_timeline = Some(timeline);
@@ -96,14 +96,14 @@ impl StandaloneTracker {
 
     /// Removes and returns the pending timeline if its first write is on disk. `persisted` is the
     /// sequence number of the newest completed write.
-    pub(super) fn take_persisted_timeline(&mut self, persisted: u64) -> Option<u64> {
-        self.pending_timeline.take_if(|_| persisted >= self.timeline_write_seq)
+    pub(super) fn take_persisted_log_history_id(&mut self, persisted: u64) -> Option<u64> {
+        self.pending_timeline.take_if(|_| persisted >= self.standalone_start_write_seq)
     }
 
     /// Returns this node's view of its peers with regard to standalone mode, for display.
     pub(super) fn pair_status(&self, replica: &Replica) -> PairStatus {
-        let is_pair = pair_peer(replica).is_some();
-        let others = nodes_to_exclude_when_forced(replica);
+        let is_pair = other_voter_of_pair(replica).is_some();
+        let others = peers_dropped_by_forced_standalone(replica);
         let lease_core = replica.lock_lease_core();
         let shortest =
             others.as_ref().ok().and_then(|all| node_with_latest_heartbeat(replica, &lease_core, all));
@@ -133,8 +133,8 @@ impl StandaloneTracker {
     }
 
     /// Records a failure to save the configuration changes that this node is about to discard.
-    pub(super) fn record_orphan_save_failure(&mut self, now: Instant) {
-        self.orphaned_changes_save_state = Some(Err(now));
+    pub(super) fn record_config_backup_failure(&mut self, now: Instant) {
+        self.discarded_config_save_state = Some(Err(now));
     }
 
     /// Decides whether this node enters standalone mode, or discards its diverged Raft log to
@@ -142,7 +142,7 @@ impl StandaloneTracker {
     pub(super) fn next_transition(&mut self, replica: &mut Replica) -> Option<StandaloneTransition> {
         let yields_to = replica.lock_lease_core().winning_node_and_timeline();
         if let Some((to, to_timeline)) = yields_to {
-            return self.yield_to_timeline(replica, to, to_timeline);
+            return self.abandon_log_for_peer_log(replica, to, to_timeline);
         }
         let heard = self.last_network_probe.filter(|s| {
             s.request_sent && replica.now.monotonic.duration_since(s.ended_at) <= MAX_NETWORK_PROBE_AGE
@@ -150,7 +150,7 @@ impl StandaloneTracker {
         if self.must_probe_before_resuming(replica) && heard.is_some_and(|s| s.claimed_address.is_none()) {
             self.no_other_host_claims_vips = true;
         }
-        let peer = peer_to_exclude(replica);
+        let peer = peer_to_continue_without(replica);
         let needs_probe = self.must_probe_before_resuming(replica)
             || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
         if needs_probe != self.is_probing {
@@ -212,15 +212,15 @@ impl StandaloneTracker {
     /// Abandons this node's log history (timeline) in favour of another node's. First saves any
     /// configuration changes that the other node lacks, and then asks the caller to discard the
     /// store.
-    fn yield_to_timeline(
+    fn abandon_log_for_peer_log(
         &mut self,
         replica: &mut Replica,
         to: NodeId,
         to_timeline: u64,
     ) -> Option<StandaloneTransition> {
-        match self.orphaned_changes_save_state {
+        match self.discarded_config_save_state {
             Some(Ok(())) => return None,
-            Some(Err(at)) if replica.now.monotonic.duration_since(at) < ORPHANED_CHANGES_SAVE_RETRY => {
+            Some(Err(at)) if replica.now.monotonic.duration_since(at) < DISCARDED_CONFIG_SAVE_RETRY_DELAY => {
                 return None;
             }
             _ => {}
@@ -239,7 +239,7 @@ impl StandaloneTracker {
         if base.is_none() && !others_may_have_changes {
             return Some(StandaloneTransition::Rejoin);
         }
-        self.orphaned_changes_save_state = Some(Ok(()));
+        self.discarded_config_save_state = Some(Ok(()));
         let since = |r: &&Arc<Revision>| base.is_some_and(|base| r.revision > base);
         let changes = state.history.iter().filter(since).cloned().collect();
         replica.outputs.push_back(Output::OrphanedChanges(Box::new(OrphanedChanges {
@@ -260,7 +260,7 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore
     if replica.conf_state.voters.len() != 2 {
         return None;
     }
-    let peer = pair_peer(replica)?;
+    let peer = other_voter_of_pair(replica)?;
     if replica.config.two_node_partition_policy != PairPolicy::Availability
         && !has_stopped_cleanly(replica, lease_core, peer)
     {
@@ -280,7 +280,7 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore
 /// Fails if there are no other nodes, if one of them still sends heartbeats, if this node's promise
 /// not to vote has not expired, or if the store has failed.
 pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), RequestError> {
-    let others = nodes_to_exclude_when_forced(replica).map_err(RequestError::InvalidState)?;
+    let others = peers_dropped_by_forced_standalone(replica).map_err(RequestError::InvalidState)?;
     let (last, free) = {
         let lease_core = replica.lock_lease_core();
         (
@@ -306,14 +306,14 @@ pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), Reques
 ///
 /// The whole log is included. Every entry that a pair has committed is on both disks, even if this
 /// node does not know that it is committed.
-pub(super) fn start_timeline_in_state(replica: &mut Replica, who: &str) -> (u64, RaftId) {
+pub(super) fn start_standalone_log_history(replica: &mut Replica, who: &str) -> (u64, RaftId) {
     let voters: BTreeSet<NodeId> = replica.voters().map(RaftId::node).collect();
     let mut state = replica.state_with_unapplied_entries();
     let known = replica.raft.raft.term.max(replica.lock_lease_core().term()).max(state.timeline);
     let node = replica.raft_id.node();
     let place = voters.iter().take_while(|id| **id < node).count();
     let timeline = pair::next_standalone_raft_term(known, place as u64, voters.len() as u64);
-    let me = RaftId::new(node, replica.derive_incarnation(timeline));
+    let me = RaftId::new(node, replica.derive_raft_id_random_part(timeline));
     let member = Member { raft_id: me.0, node: replica.config.identity.clone(), voter: true };
     state.enter_standalone(timeline, member, who, replica.now.unix_time_ms);
     tracing::warn!(timeline, who, ?voters, "this node enters standalone mode");
@@ -337,8 +337,8 @@ fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
 /// Returns the only peer if this node may continue without it automatically. Under the policy
 /// `safety`, this requires that the peer has shut down cleanly, because a restarted peer cannot own
 /// a group without this node.
-fn peer_to_exclude(replica: &Replica) -> Option<RaftId> {
-    let peer = pair_peer(replica).filter(|_| !replica.pending_writes.has_failed())?;
+fn peer_to_continue_without(replica: &Replica) -> Option<RaftId> {
+    let peer = other_voter_of_pair(replica).filter(|_| !replica.pending_writes.has_failed())?;
     let may = match replica.config.two_node_partition_policy {
         PairPolicy::Availability => true,
         PairPolicy::Safety => {
@@ -359,7 +359,7 @@ fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) 
 /// this node's acknowledgements.
 fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
     let node = peer.node();
-    lease_core.has_died(node)
+    lease_core.has_peer_process_exited(node)
         && lease_core
             .last_heartbeat_at(node)
             .is_some_and(|at| replica.now.monotonic.duration_since(at) < pair::DEATH_NOTICE_VALIDITY)
@@ -376,7 +376,9 @@ fn voter_unreachable_duration(replica: &Replica, lease_core: &LeaseCore, peer: R
     }
     match lease_core.last_heartbeat_at(node) {
         // The peer's process is known to have exited, so count the timeout as already elapsed.
-        Some(at) if lease_core.has_died(node) => Some(now.duration_since(at) + peer_loss_timeout),
+        Some(at) if lease_core.has_peer_process_exited(node) => {
+            Some(now.duration_since(at) + peer_loss_timeout)
+        }
         Some(at) => Some(now.duration_since(at)),
         None => {
             Some(now.duration_since(replica.started_at).checked_sub(PEER_BOOT_TIMEOUT)? + peer_loss_timeout)
@@ -387,7 +389,7 @@ fn voter_unreachable_duration(replica: &Replica, lease_core: &LeaseCore, peer: R
 /// Returns the nodes that this node would continue without in standalone mode, or the reason why
 /// standalone mode cannot be forced. Learners are included, because they may have changes that this
 /// node lacks.
-fn nodes_to_exclude_when_forced(replica: &Replica) -> Result<Vec<RaftId>, String> {
+fn peers_dropped_by_forced_standalone(replica: &Replica) -> Result<Vec<RaftId>, String> {
     if replica.cluster_id == 0 {
         return Err("this node does not belong to a cluster yet".to_owned());
     }
@@ -414,7 +416,7 @@ fn node_with_latest_heartbeat(
 }
 
 /// Returns the other voter if the cluster consists of exactly two balancers.
-fn pair_peer(replica: &Replica) -> Option<RaftId> {
+fn other_voter_of_pair(replica: &Replica) -> Option<RaftId> {
     let me = replica.raft_id.node();
     if replica.cluster_id == 0
         || replica.config.identity.role != Role::Balancer
@@ -430,13 +432,15 @@ fn pair_peer(replica: &Replica) -> Option<RaftId> {
     let third = members.chain(replica.configured_peers().map(|p| p.id)).any(|n| n != me && n != peer.node());
     let is_balancer = replica.applied_state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);
     // This node cannot tell whether a membership change that it has not applied yet was committed.
-    let may_change =
-        replica.unapplied_entries().iter().any(|e| changes_other_members(e, replica.raft_id, peer.node()));
+    let may_change = replica
+        .unapplied_entries()
+        .iter()
+        .any(|e| changes_membership_beyond_peer(e, replica.raft_id, peer.node()));
     (peer.node() != me && !third && is_balancer && !may_change).then_some(peer)
 }
 
 /// Returns whether an entry would add or remove a third node, or remove this node.
-fn changes_other_members(entry: &Entry, me: RaftId, peer: NodeId) -> bool {
+fn changes_membership_beyond_peer(entry: &Entry, me: RaftId, peer: NodeId) -> bool {
     use prost_raft::Message as _;
     let changes = match entry.get_entry_type() {
         EntryType::EntryNormal => return false,

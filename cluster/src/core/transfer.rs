@@ -22,14 +22,14 @@ pub(super) struct LeadershipTransfer {
     /// The target of the current transfer and the time when the transfer started.
     target: Option<(NodeId, Instant)>,
     /// The most recent transfer for which `MsgTimeoutNow` was sent.
-    last_timeout_now_sent: Option<SentTimeoutNow>,
+    last_sent_transfer_message: Option<SentLeadershipTransferMessage>,
     /// The measurement of disk latency that precedes a transfer.
     disk_latency_probe: Option<DiskLatencyProbe>,
 }
 
 /// Records that `MsgTimeoutNow` was sent.
 #[derive(Clone, Copy, Debug)]
-struct SentTimeoutNow {
+struct SentLeadershipTransferMessage {
     target: u64,
     term: u64,
     sent_at: Instant,
@@ -53,8 +53,8 @@ impl LeadershipTransfer {
 
     /// Returns whether this `MsgTimeoutNow` may be sent. The leader must first have chosen the
     /// receiver as its successor for the message's term, a choice that it cannot undo.
-    pub(super) fn may_send_timeout_now(&self, message: &Message) -> bool {
-        self.last_timeout_now_sent.is_some_and(|h| (h.term, h.target) == (message.term, message.to))
+    pub(super) fn may_send_transfer_message(&self, message: &Message) -> bool {
+        self.last_sent_transfer_message.is_some_and(|h| (h.term, h.target) == (message.term, message.to))
     }
 
     /// Starts or continues a leadership transfer if one is due.
@@ -70,7 +70,7 @@ impl LeadershipTransfer {
     ) {
         let now = replica.now.monotonic;
         let Some((target, since)) = self.target else { return self.begin(replica, leadership, director) };
-        if self.last_timeout_now_sent.is_some_and(|h| h.term == replica.raft.raft.term) {
+        if self.last_sent_transfer_message.is_some_and(|h| h.term == replica.raft.raft.term) {
             return;
         }
         let lease_core = Arc::clone(&replica.lease_core);
@@ -86,10 +86,13 @@ impl LeadershipTransfer {
         let Some(id) = replica.applied_state.member(target).map(|m| m.raft_id) else { return };
         let last = replica.raft.raft.raft_log.last_index();
         let is_caught_up = replica.raft.raft.prs().get(id).is_some_and(|p| p.matched == last);
-        if is_caught_up && lease_core.commit_to_successor(target, now) {
+        if is_caught_up && lease_core.finalize_leadership_transfer_target(target, now) {
             drop(lease_core);
-            self.last_timeout_now_sent =
-                Some(SentTimeoutNow { target: id, term: replica.raft.raft.term, sent_at: now });
+            self.last_sent_transfer_message = Some(SentLeadershipTransferMessage {
+                target: id,
+                term: replica.raft.raft.term,
+                sent_at: now,
+            });
             replica.raft.transfer_leader(id);
         }
     }
@@ -123,7 +126,7 @@ impl LeadershipTransfer {
         for g in replica.applied_state.groups.iter().filter(|g| g.owner == Some(me)) {
             // The leader still owns a group here only if it is leaving and no other node can take
             // the group.
-            held.revoke_group(GroupOwnership { group: g.id, ownership_epoch: g.epoch }, now);
+            held.revoke_group_lease(GroupOwnership { group: g.id, ownership_epoch: g.epoch }, now);
         }
         held.suspend_grants_except(Some(target));
         drop(held);
@@ -169,10 +172,11 @@ impl LeadershipTransfer {
     /// Returns `MsgTimeoutNow` to resend once per heartbeat interval, in case the datagram was
     /// lost. If the target is unreachable or has not taken over within the maximum election
     /// timeout, this node steps down instead, and a normal election follows.
-    pub(super) fn timeout_now_to_resend(&self, replica: &mut Replica) -> Option<Message> {
+    pub(super) fn transfer_message_to_resend(&self, replica: &mut Replica) -> Option<Message> {
         let now = replica.now.monotonic;
-        let h =
-            self.last_timeout_now_sent.filter(|h| h.term == replica.raft.raft.term && replica.is_leader())?;
+        let h = self
+            .last_sent_transfer_message
+            .filter(|h| h.term == replica.raft.raft.term && replica.is_leader())?;
         let gone = replica.lock_lease_core().peer(RaftId(h.target).node()).is_none_or(|p| !p.alive);
         if gone || now.duration_since(h.sent_at) >= replica.config.timing.max_election_timeout {
             replica.raft.raft.become_follower(h.term, raft::INVALID_ID);

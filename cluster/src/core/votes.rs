@@ -71,7 +71,7 @@ impl VoteTracker {
 
     /// Records that the leader of `term` has asked this node to take over. Returns when it first
     /// asked.
-    pub(super) fn record_takeover_request(&mut self, term: u64, now: Instant) -> Instant {
+    pub(super) fn record_leadership_transfer_request(&mut self, term: u64, now: Instant) -> Instant {
         let first = self
             .leadership_transfer_request
             .filter(|(asked, _)| *asked == term)
@@ -108,8 +108,8 @@ mod tests {
     #[test]
     fn successor_remembers_the_first_transfer_request_of_each_term() {
         let mut v = VoteTracker::new(Instant(0));
-        assert_eq!(v.record_takeover_request(4, Instant(10)), Instant(10));
-        assert_eq!(v.record_takeover_request(4, Instant(30)), Instant(10));
-        assert_eq!(v.record_takeover_request(5, Instant(40)), Instant(40));
+        assert_eq!(v.record_leadership_transfer_request(4, Instant(10)), Instant(10));
+        assert_eq!(v.record_leadership_transfer_request(4, Instant(30)), Instant(10));
+        assert_eq!(v.record_leadership_transfer_request(5, Instant(40)), Instant(40));
     }
 }

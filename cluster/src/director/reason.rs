@@ -36,7 +36,7 @@ impl OwnershipDirector {
             group.wanted.as_ref().is_some_and(|w| w.node == target || w.excluded_node == Some(owner));
         let prefers = |to: NodeId| group.config.preempt && group.config.prefer.as_deref() == Some(&name(to));
         let owner_name = name(owner);
-        if let Some(signals) = self.readiness_owner_selector.replacement_reason(group) {
+        if let Some(signals) = self.owner_selector_by_readiness.replacement_reason(group) {
             return format!("{owner_name} is not ready: {signals}");
         }
         match target {

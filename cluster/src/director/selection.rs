@@ -14,7 +14,7 @@ use crate::time::Instant;
 
 /// The maximum time for which an owner's failed health checks are held back while another balancer
 /// reaches the backends. With the default check settings, the group moves within this time.
-const MAX_HEALTH_STATE_DELAY: Duration = Duration::from_secs(4);
+const MAX_BACKEND_DOWN_DELAY: Duration = Duration::from_secs(4);
 
 /// The leader's record of the owners that are less ready than another balancer.
 #[derive(Debug, Default)]
@@ -81,7 +81,7 @@ impl CandidateWithReadiness {
 /// Returns whether to skip `standby` when selecting an owner. A standby is skipped if it failed the
 /// last time that it served the group and another candidate did not. A switchover or preemption can
 /// still select it.
-fn is_passed_over(
+fn is_skipped_after_owner_failure(
     standby: &CandidateWithReadiness,
     candidates: &[CandidateWithReadiness],
     group: &GroupState,
@@ -155,13 +155,14 @@ impl ReadinessOwnerSelector {
                 .any(|other| other.is_clearly_more_ready_than(c) && !(is_displaced && is_owner(other))),
         };
         let remaining: Vec<CandidateWithReadiness> = rated.iter().filter(remains).copied().collect();
-        let narrowed = remaining.iter().filter(|c| !is_passed_over(c, &remaining, group, state)).map(|c| {
-            OwnerCandidate {
+        let narrowed = remaining
+            .iter()
+            .filter(|c| !is_skipped_after_owner_failure(c, &remaining, group, state))
+            .map(|c| OwnerCandidate {
                 is_stable_enough_to_preempt: c.candidate.is_stable_enough_to_preempt
                     && owner.is_none_or(|owner| c.may_preempt(&owner)),
                 ..c.candidate
-            }
-        });
+            });
         let mut narrowed: Vec<OwnerCandidate> = narrowed.collect();
         if narrowed.is_empty() {
             // The more ready node is no longer available, so keep the current owner. An unready
@@ -190,7 +191,8 @@ impl ReadinessOwnerSelector {
             // An owner that has released the group stops measuring some readiness conditions, so it
             // may appear ready again. The handover continues regardless.
             (Some(known), _)
-                if known.must_be_replaced && lease_core.is_released_by(owner.candidate.node, ownership) =>
+                if known.must_be_replaced
+                    && lease_core.is_group_released_by_node(owner.candidate.node, ownership) =>
             {
                 known
             }
@@ -200,7 +202,7 @@ impl ReadinessOwnerSelector {
                 LessReadyOwner {
                     ownership_epoch: group.epoch,
                     less_ready_since: since,
-                    failing_signals: own.signals_worse_than(&better),
+                    failing_signals: own.readiness_checks_worse_than(&better),
                     must_be_replaced: is_displaced,
                 }
             }
@@ -238,7 +240,7 @@ impl ReadinessOwnerSelector {
         let recent = self
             .suspect_health_checks
             .iter()
-            .filter(|(_, (_, since))| now.duration_since(*since) < MAX_HEALTH_STATE_DELAY);
+            .filter(|(_, (_, since))| now.duration_since(*since) < MAX_BACKEND_DOWN_DELAY);
         recent.filter_map(|(id, _)| Some((*id, state.group(*id)?.owner?))).collect()
     }
 

@@ -1,4 +1,4 @@
-//! Flow synchronisation with all peers. [`FlowExchange`] is the interface for the I/O layer.
+//! Flow synchronisation with all peers. [`FlowSyncStateMachine`] is the interface for the I/O layer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,10 +26,10 @@ const PEER_SESSION_REPLACE_DELAY: Duration = Duration::from_millis(100);
 
 /// The flow synchronisation state machine of one node. See the [module documentation](super).
 #[derive(Debug)]
-pub struct FlowExchange {
+pub struct FlowSyncStateMachine {
     node_id: NodeId,
     encryption_session_id: SessionId,
-    peers: BTreeMap<NodeId, PeerLink>,
+    peers: BTreeMap<NodeId, FlowSyncPeerState>,
     owned_groups: Vec<GroupOwnership>,
     /// The `all_active` groups. Each balancer sends the flows that it sees and accepts the flows of
     /// all others.
@@ -43,7 +43,7 @@ pub struct FlowExchange {
     /// Each full sync to a peer has a generation number. This is the highest one that was used for
     /// a peer that has since been removed. New numbers start above it, because a peer that rejoins
     /// may remember the old number.
-    max_removed_peer_generation: u64,
+    removed_peers_max_sync_generation: u64,
     /// For each VIP group, the newest ownership epoch and the node that sends the group's flows in
     /// that epoch. The map stays small: it holds only the groups that a peer currently sends or
     /// that this node has owned.
@@ -53,7 +53,7 @@ pub struct FlowExchange {
 }
 
 #[derive(Debug)]
-struct PeerLink {
+struct FlowSyncPeerState {
     /// The peer's encryption session ID. It is `None` until the peer has echoed this node's session
     /// ID.
     confirmed_session_id: Option<SessionId>,
@@ -61,7 +61,7 @@ struct PeerLink {
     /// node's session ID.
     last_reported_session_id: Option<SessionId>,
     /// The message counter of the newest report from the peer's session.
-    last_ack_nonce_counter: u64,
+    last_ack_message_counter: u64,
     report_received_at: Option<Instant>,
     next_report_at: Instant,
     report_sent_at: Option<Instant>,
@@ -146,11 +146,11 @@ pub struct PeerStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SyncBarrier(Vec<(NodeId, u64, u64)>);
 
-impl FlowExchange {
+impl FlowSyncStateMachine {
     /// Creates an exchange without peers. `session` is the session ID with which this node encrypts
     /// its datagrams.
-    pub fn new(me: NodeId, session: SessionId) -> FlowExchange {
-        FlowExchange {
+    pub fn new(me: NodeId, session: SessionId) -> FlowSyncStateMachine {
+        FlowSyncStateMachine {
             node_id: me,
             encryption_session_id: session,
             peers: BTreeMap::new(),
@@ -159,7 +159,7 @@ impl FlowExchange {
             outgoing_tables_log_index: 0,
             installed_tables_log_index: 0,
             next_full_sync_tag: 1,
-            max_removed_peer_generation: 0,
+            removed_peers_max_sync_generation: 0,
             newest_ownership_epochs: BTreeMap::new(),
             groups_with_synced_flows: BTreeMap::new(),
         }
@@ -168,27 +168,27 @@ impl FlowExchange {
     /// Sets the balancers to synchronise with.
     pub fn set_peers(&mut self, peers: impl IntoIterator<Item = NodeId>, now: Instant) {
         let wanted: Vec<NodeId> = peers.into_iter().filter(|p| *p != self.node_id).take(MAX_PEERS).collect();
-        let last = &mut self.max_removed_peer_generation;
+        let last = &mut self.removed_peers_max_sync_generation;
         self.peers.retain(|node, link| {
             *last = (*last).max(link.sender.full_sync_generation());
             wanted.contains(node)
         });
         for node in wanted {
-            self.peers.entry(node).or_insert_with(|| PeerLink {
+            self.peers.entry(node).or_insert_with(|| FlowSyncPeerState {
                 confirmed_session_id: None,
                 last_reported_session_id: None,
-                last_ack_nonce_counter: 0,
+                last_ack_message_counter: 0,
                 report_received_at: None,
                 next_report_at: now,
                 report_sent_at: None,
-                sender: FlowSender::starting_after_generation(self.max_removed_peer_generation),
+                sender: FlowSender::with_last_sync_generation(self.removed_peers_max_sync_generation),
                 receiver: FlowReceiver::default(),
                 groups_finishing_full_sync: Vec::new(),
             });
         }
     }
 
-    /// Sets the `all_active` groups. Must be called before [`FlowExchange::set_owned_groups`].
+    /// Sets the `all_active` groups. Must be called before [`FlowSyncStateMachine::set_owned_groups`].
     pub fn set_all_active_groups(&mut self, groups: impl IntoIterator<Item = GroupId>) {
         self.all_active_groups = groups.into_iter().collect();
     }
@@ -246,7 +246,7 @@ impl FlowExchange {
     /// encryption header.
     pub fn handle_ack_report(&mut self, session: SessionId, counter: u64, report: AckReport, now: Instant) {
         let Some(link) = self.peers.get_mut(&report.from) else { return };
-        if link.confirmed_session_id == Some(session) && counter <= link.last_ack_nonce_counter {
+        if link.confirmed_session_id == Some(session) && counter <= link.last_ack_message_counter {
             return;
         }
         link.last_reported_session_id = Some(session);
@@ -263,7 +263,7 @@ impl FlowExchange {
             link.next_report_at = link.next_report_at.min(now.saturating_add(PEER_SESSION_REPLACE_DELAY));
             return;
         }
-        (link.report_received_at, link.last_ack_nonce_counter) = (Some(now), counter);
+        (link.report_received_at, link.last_ack_message_counter) = (Some(now), counter);
         if other {
             link.confirmed_session_id = Some(session);
             link.receiver = FlowReceiver::default();
@@ -305,7 +305,7 @@ impl FlowExchange {
     }
 
     /// Returns the next batch of flows to read from the flow table. Pass the flows to
-    /// [`FlowExchange::queue_dump_batch`].
+    /// [`FlowSyncStateMachine::queue_dump_batch`].
     pub fn next_dump_request(&self) -> Option<FlowDumpRequest> {
         self.peers.iter().find_map(|(&peer, link)| {
             let from = link.sender.next_flow_table_slot_to_dump()?;
@@ -336,7 +336,7 @@ impl FlowExchange {
     }
 
     /// Returns the next changes from a peer that the data path must apply. Call
-    /// [`FlowExchange::mark_changes_applied`] afterwards.
+    /// [`FlowSyncStateMachine::mark_changes_applied`] afterwards.
     ///
     /// `blocked` returns true for groups whose changes must wait, because this node still forwards
     /// for them under an older epoch.
@@ -432,8 +432,8 @@ impl FlowExchange {
 
     /// Returns whether a flow change from a peer is ready to be applied. `installed` is the Raft
     /// log index of the local forwarding tables.
-    pub fn has_applicable_changes(&self, installed: u64) -> bool {
-        self.peers.values().any(|link| link.receiver.has_applicable_datagram(installed))
+    pub fn has_changes_ready_to_apply(&self, installed: u64) -> bool {
+        self.peers.values().any(|link| link.receiver.has_datagram_ready_to_apply(installed))
     }
 
     /// Returns the next datagram to send.
@@ -511,8 +511,10 @@ impl FlowExchange {
         self.peers.values_mut().filter(|l| l.sender.is_in_sync()).for_each(|l| l.sender.request_ack());
         let live = self.peers.iter().filter(|(_, link)| link.sender.is_in_sync());
         SyncBarrier(
-            live.map(|(&peer, l)| (peer, l.sender.full_sync_generation(), l.sender.change_counts().0))
-                .collect(),
+            live.map(|(&peer, l)| {
+                (peer, l.sender.full_sync_generation(), l.sender.queued_and_applied_change_counts().0)
+            })
+            .collect(),
         )
     }
 
@@ -524,13 +526,13 @@ impl FlowExchange {
                 let sending = &link.sender;
                 sending.full_sync_generation() != *generation
                     || !sending.is_in_sync()
-                    || sending.change_counts().1 >= *queued
+                    || sending.queued_and_applied_change_counts().1 >= *queued
             })
         })
     }
 }
 
-impl PeerLink {
+impl FlowSyncPeerState {
     /// Schedules a report as soon as the rate limit allows.
     fn schedule_handshake(&mut self, now: Instant) {
         let earliest = self.report_sent_at.map_or(now, |at| at.saturating_add(HANDSHAKE_INTERVAL));

@@ -37,9 +37,9 @@
 //! | `exchange` | all peers; the interface for the I/O layer |
 //! | `model` | a flow table for simulations |
 //!
-//! Call `handle_*`, `set_*` and `push_change` first. Then call [`FlowExchange::next_dump_request`],
-//! [`FlowExchange::poll_received_changes`] and [`FlowExchange::poll_transmit`] until each returns
-//! `None`, and sleep until [`FlowExchange::next_deadline`].
+//! Call `handle_*`, `set_*` and `push_change` first. Then call [`FlowSyncStateMachine::next_dump_request`],
+//! [`FlowSyncStateMachine::poll_received_changes`] and [`FlowSyncStateMachine::poll_transmit`] until each returns
+//! `None`, and sleep until [`FlowSyncStateMachine::next_deadline`].
 
 mod exchange;
 mod flow;
@@ -53,8 +53,8 @@ mod tests;
 mod wire;
 
 pub use exchange::{
-    FlowDumpRequest, FlowExchange, OutgoingDatagram, PeerStatus, ReceivedChanges, SyncBarrier, SyncStep,
-    ack_report_associated_data, flow_datagram_associated_data,
+    FlowDumpRequest, FlowSyncStateMachine, OutgoingDatagram, PeerStatus, ReceivedChanges, SyncBarrier,
+    SyncStep, ack_report_associated_data, flow_datagram_associated_data,
 };
 pub use flow::{Change, FlowSyncKey, FlowSyncRecord, SnatBinding, SyncUrgency};
 pub use limits::{

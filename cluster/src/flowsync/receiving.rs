@@ -90,7 +90,7 @@ impl FlowReceiver {
 
     /// Returns whether the next datagram has arrived and needs no forwarding tables newer than log
     /// index `installed`.
-    pub(super) fn has_applicable_datagram(&self, installed: u64) -> bool {
+    pub(super) fn has_datagram_ready_to_apply(&self, installed: u64) -> bool {
         self.reorder_buffer.get(&self.next_seq).is_some_and(|data| data.sender_tables_log_index <= installed)
     }
 

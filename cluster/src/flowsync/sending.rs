@@ -44,7 +44,7 @@ pub(super) struct FlowSender {
     /// is waiting for them.
     ack_requested: bool,
     /// The highest sequence number that the peer has reported as buffered.
-    highest_buffered_seq: Option<u64>,
+    highest_seq_buffered_by_peer: Option<u64>,
     /// The start of the current pacing interval and the number of datagrams sent in it.
     burst_start_and_count: (Instant, u32),
     pub(super) retransmit_count: u64,
@@ -80,7 +80,7 @@ struct InFlightDatagram {
 impl FlowSender {
     /// Creates a flow sender that numbers its full syncs above `generation`. The peer may still
     /// remember the numbers up to that value.
-    pub(super) fn starting_after_generation(generation: u64) -> FlowSender {
+    pub(super) fn with_last_sync_generation(generation: u64) -> FlowSender {
         FlowSender { full_sync_generation: generation, ..FlowSender::default() }
     }
 
@@ -131,7 +131,7 @@ impl FlowSender {
     }
 
     /// Returns the numbers of queued and of applied changes in this generation.
-    pub(super) fn change_counts(&self) -> (u64, u64) {
+    pub(super) fn queued_and_applied_change_counts(&self) -> (u64, u64) {
         (self.queued_change_count, self.peer_applied_change_count)
     }
 
@@ -210,7 +210,7 @@ impl FlowSender {
         for (i, sent) in self.in_flight_datagrams.iter_mut().enumerate().take(SEND_WINDOW as usize) {
             sent.received_by_peer = arrived >> i & 1 != 0;
             if sent.received_by_peer {
-                self.highest_buffered_seq = self.highest_buffered_seq.max(Some(sent.seq));
+                self.highest_seq_buffered_by_peer = self.highest_seq_buffered_by_peer.max(Some(sent.seq));
             }
         }
     }
@@ -233,7 +233,7 @@ impl FlowSender {
     }
 
     fn resend(&mut self, now: Instant) -> Option<Vec<u8>> {
-        let highest = self.highest_buffered_seq;
+        let highest = self.highest_seq_buffered_by_peer;
         let due = self
             .in_flight_datagrams
             .iter_mut()
@@ -301,8 +301,11 @@ impl FlowSender {
         if !self.is_active() {
             return None;
         }
-        let resend =
-            self.in_flight_datagrams.iter().filter_map(|s| s.retransmit_at(self.highest_buffered_seq)).min();
+        let resend = self
+            .in_flight_datagrams
+            .iter()
+            .filter_map(|s| s.retransmit_at(self.highest_seq_buffered_by_peer))
+            .min();
         let new = self.next_datagram_at().filter(|_| (self.in_flight_datagrams.len() as u64) < SEND_WINDOW);
         let due = resend.into_iter().chain(new).min()?;
         Some(if self.burst_start_and_count.1 >= MAX_BURST_DATAGRAMS {

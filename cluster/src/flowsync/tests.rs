@@ -19,7 +19,7 @@ const TEST_GROUP_ID: GroupId = GroupId(1);
 struct Node {
     id: NodeId,
     encryption_session_id: SessionId,
-    flow_exchange: FlowExchange,
+    flow_exchange: FlowSyncStateMachine,
     flow_table: SimFlowTable,
     installed_tables_log_index: u64,
     alive: bool,
@@ -66,7 +66,7 @@ impl FlowSyncSimulation {
             world.nodes.push(Node {
                 id: NodeId(id),
                 encryption_session_id: SessionId([0; 16]),
-                flow_exchange: FlowExchange::new(NodeId(id), SessionId([0; 16])),
+                flow_exchange: FlowSyncStateMachine::new(NodeId(id), SessionId([0; 16])),
                 flow_table: SimFlowTable::default(),
                 installed_tables_log_index: 1,
                 alive: false,
@@ -89,7 +89,7 @@ impl FlowSyncSimulation {
         let all: Vec<NodeId> = self.nodes.iter().map(|n| n.id).chain([NodeId(1), NodeId(2)]).collect();
         let n = &mut self.nodes[node];
         n.encryption_session_id = SessionId([self.session_count; 16]);
-        n.flow_exchange = FlowExchange::new(n.id, n.encryption_session_id);
+        n.flow_exchange = FlowSyncStateMachine::new(n.id, n.encryption_session_id);
         n.flow_exchange.set_peers(all, now);
         n.flow_exchange.set_outgoing_tables_log_index(1);
         n.flow_table = SimFlowTable::default();
@@ -519,8 +519,8 @@ fn flow_update_is_deferred_until_its_tables_are_installed() {
     assert!(all_flows(&w.nodes[1].flow_table).is_empty());
     assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(1));
     assert!(
-        w.nodes[1].flow_exchange.has_applicable_changes(7)
-            && !w.nodes[1].flow_exchange.has_applicable_changes(6)
+        w.nodes[1].flow_exchange.has_changes_ready_to_apply(7)
+            && !w.nodes[1].flow_exchange.has_changes_ready_to_apply(6)
     );
     w.nodes[1].installed_tables_log_index = 7;
     w.run_for_ms(50);

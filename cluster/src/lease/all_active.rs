@@ -145,12 +145,12 @@ impl AllActiveGroups {
     }
 
     /// Removes and returns the next group whose lease must be written to the data path.
-    pub(super) fn next_pending_group(&mut self) -> Option<GroupId> {
+    pub(super) fn next_group_needing_lease_write(&mut self) -> Option<GroupId> {
         self.groups_needing_lease_write.pop_first()
     }
 
-    /// Returns whether `next_pending_group` would return a group.
-    pub(super) fn has_pending_group(&self) -> bool {
+    /// Returns whether `next_group_needing_lease_write` would return a group.
+    pub(super) fn has_group_needing_lease_write(&self) -> bool {
         !self.groups_needing_lease_write.is_empty()
     }
 
@@ -271,9 +271,10 @@ mod tests {
         now: u64,
     ) -> Option<(u64, u64)> {
         a.refresh_lease_deadlines(&inputs, &Timing::default(), at_ms(now));
-        let lease = a.next_pending_group().map(|group| a.extend_lease(group, LeaseUpdate::default()))?;
+        let lease =
+            a.next_group_needing_lease_write().map(|group| a.extend_lease(group, LeaseUpdate::default()))?;
         assert_eq!(
-            (a.next_pending_group(), lease.answer_arp_until),
+            (a.next_group_needing_lease_write(), lease.answer_arp_until),
             (None, Instant::default()),
             "all_active must never allow answering"
         );
@@ -295,7 +296,7 @@ mod tests {
         })
     }
 
-    fn waiting_groups() -> AllActiveGroups {
+    fn groups_waiting_to_forward() -> AllActiveGroups {
         let mut a = AllActiveGroups::default();
         a.set_groups([TEST_GROUP_ID].into_iter(), 3);
         a
@@ -305,7 +306,7 @@ mod tests {
     /// leader expires at 200 ms, and forwarding expires 2.72 s later. Its routes are valid for 160
     /// ms.
     fn forwarding_groups() -> AllActiveGroups {
-        let mut a = waiting_groups();
+        let mut a = groups_waiting_to_forward();
         assert_eq!(
             run_until_lease_written(&mut a, READY_TO_FORWARD_INPUTS, 0, 1000),
             Some((120, (2920, 280)))
@@ -316,7 +317,7 @@ mod tests {
 
     #[test]
     fn forwarding_requires_leader_contact_tables_and_flows() {
-        let mut a = waiting_groups();
+        let mut a = groups_waiting_to_forward();
         assert_eq!(
             refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 0),
             None,
@@ -328,7 +329,11 @@ mod tests {
             ForwardingInputs { is_eligible: false, ..READY_TO_FORWARD_INPUTS },
             ForwardingInputs { stepping_down: true, ..READY_TO_FORWARD_INPUTS },
         ] {
-            assert_eq!(run_until_lease_written(&mut waiting_groups(), lacking, 0, 1000), None, "{lacking:?}");
+            assert_eq!(
+                run_until_lease_written(&mut groups_waiting_to_forward(), lacking, 0, 1000),
+                None,
+                "{lacking:?}"
+            );
         }
         assert!(
             !a.is_forwarding() && run_until_lease_written(&mut a, READY_TO_FORWARD_INPUTS, 0, 1000).is_some()
@@ -337,7 +342,7 @@ mod tests {
 
     #[test]
     fn config_changes_while_waiting_for_tables_do_not_delay_forwarding() {
-        let mut a = waiting_groups();
+        let mut a = groups_waiting_to_forward();
         assert_eq!(
             run_until_lease_written(
                 &mut a,
@@ -361,7 +366,7 @@ mod tests {
     #[test]
     fn wait_for_missing_flows_times_out() {
         let began = run_until_lease_written(
-            &mut waiting_groups(),
+            &mut groups_waiting_to_forward(),
             ForwardingInputs { has_flows_of_all_balancers: false, ..READY_TO_FORWARD_INPUTS },
             0,
             9000,

@@ -91,7 +91,7 @@ impl DeathNotice {
 
 /// Keeps the message that will announce the exit of this process (its death notice) up to date.
 #[derive(Debug, Default)]
-pub(super) struct OwnDeathNotice {
+pub(super) struct ExitNoticePublisher {
     /// The death notice that was most recently published to shared memory.
     published_notice: Option<PreparedDeathNotice>,
     /// The time on this node's clock by which every lease that this process has granted to another
@@ -99,7 +99,7 @@ pub(super) struct OwnDeathNotice {
     granted_leases_expire_at: Instant,
 }
 
-impl OwnDeathNotice {
+impl ExitNoticePublisher {
     /// Returns the death notice that is in shared memory, or `None` if none has been published yet.
     pub(super) fn published_notice(&self) -> Option<&PreparedDeathNotice> {
         self.published_notice.as_ref()

@@ -99,14 +99,14 @@ pub struct Heartbeat {
     /// Echoes the receiver's newest heartbeat if the Raft logs of the two nodes have diverged in
     /// standalone mode. A node discards its log only after an echo has proved that its heartbeats
     /// reach the other node.
-    pub other_timeline_ack: Option<HeartbeatAck>,
+    pub diverged_log_heartbeat_ack: Option<HeartbeatAck>,
     /// The newest command and state format that the sender can decode.
     pub max_format_version: u8,
     /// Sequence number of the newest write on the sender's disk, or 0 if it is not reported.
     pub store_write_count: u64,
     /// The IDs of the receiver's process and Raft store, as the sender last saw them. The receiver
     /// compares them with its own to detect a duplicate node id or a disk restored from a backup.
-    pub last_known_receiver_identity: Option<KnownReceiverIdentity>,
+    pub receiver_process_and_store_ids: Option<ReceiverProcessAndStoreIds>,
     /// Whether the sender forwards for `all_active` groups.
     pub forwards_all_active: bool,
 }
@@ -138,7 +138,7 @@ pub struct LeaderContactDeadline {
 /// The last known process and Raft store of a heartbeat's receiver. The sender includes this record
 /// so that the receiver can detect identity conflicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KnownReceiverIdentity {
+pub struct ReceiverProcessAndStoreIds {
     /// The ID of the process on the receiving node whose heartbeats the sender accepts.
     pub instance_id: u64,
     /// The newest timestamp that the sender has received from the process `instance_id`.
@@ -267,10 +267,10 @@ impl Heartbeat {
                 stamp_ns: c.receiver_heartbeat_sent_at.0,
                 for_ns: c.valid_for.as_nanos() as u64,
             }),
-            grants: encode_ownerships(self.lease_grants.iter().copied()),
-            releases: encode_ownerships(self.lease_release_requests.iter().copied()),
-            released: encode_ownerships(self.released_groups.iter().copied()),
-            held: encode_ownerships(self.held_leases.iter().map(|h| h.0)),
+            grants: encode_group_epochs(self.lease_grants.iter().copied()),
+            releases: encode_group_epochs(self.lease_release_requests.iter().copied()),
+            released: encode_group_epochs(self.released_groups.iter().copied()),
+            held: encode_group_epochs(self.held_leases.iter().map(|h| h.0)),
             held_left_ms: self
                 .held_leases
                 .iter()
@@ -283,14 +283,14 @@ impl Heartbeat {
             }),
             told: self.groups_with_synced_flows.iter().take(MAX_GROUPS_PER_LIST).map(|g| g.0).collect(),
             line: self.log_timeline_id,
-            met: self.other_timeline_ack.map(|e| wire::Echo {
+            met: self.diverged_log_heartbeat_ack.map(|e| wire::Echo {
                 instance: e.instance_id,
                 sent_ns: e.sent_at.0,
                 term: e.term,
             }),
             format: self.max_format_version.into(),
             stored: self.store_write_count,
-            known: self.last_known_receiver_identity.map(|k| wire::Known {
+            known: self.receiver_process_and_store_ids.map(|k| wire::Known {
                 instance: k.instance_id,
                 sent_ns: k.last_sent_at.0,
                 store: k.store_id.0,
@@ -312,7 +312,7 @@ impl Heartbeat {
         let role = w.role.parse().map_err(|_| bad("role", &w.role))?;
         let health = w.health.unwrap_or_default();
         let t = w.timing.ok_or_else(|| bad("timing", &"absent"))?;
-        let held = decode_ownerships("held", w.held)?;
+        let held = decode_group_epochs("held", w.held)?;
         if held.len() != w.held_left_ms.len() {
             return Err(bad("held_left_ms", &w.held_left_ms.len()));
         }
@@ -364,9 +364,9 @@ impl Heartbeat {
                 receiver_heartbeat_sent_at: Instant(c.stamp_ns),
                 valid_for: Duration::from_nanos(c.for_ns),
             }),
-            lease_grants: decode_ownerships("grants", w.grants)?,
-            lease_release_requests: decode_ownerships("releases", w.releases)?,
-            released_groups: decode_ownerships("released", w.released)?,
+            lease_grants: decode_group_epochs("grants", w.grants)?,
+            lease_release_requests: decode_group_epochs("releases", w.releases)?,
+            released_groups: decode_group_epochs("released", w.released)?,
             held_leases: held
                 .into_iter()
                 .zip(w.held_left_ms)
@@ -378,7 +378,7 @@ impl Heartbeat {
                 .map(|f| f.nodes.into_iter().take(MAX_SYNCED_STANDBYS).map(NodeId).collect()),
             groups_with_synced_flows: w.told.into_iter().take(MAX_GROUPS_PER_LIST).map(GroupId).collect(),
             log_timeline_id: w.line,
-            other_timeline_ack: w.met.map(|e| HeartbeatAck {
+            diverged_log_heartbeat_ack: w.met.map(|e| HeartbeatAck {
                 instance_id: e.instance,
                 sent_at: Instant(e.sent_ns),
                 term: e.term,
@@ -387,7 +387,7 @@ impl Heartbeat {
                 .unwrap_or(u8::MAX)
                 .max(formats::FIRST_REPLICATION_FORMAT),
             store_write_count: w.stored,
-            last_known_receiver_identity: w.known.map(|k| KnownReceiverIdentity {
+            receiver_process_and_store_ids: w.known.map(|k| ReceiverProcessAndStoreIds {
                 instance_id: k.instance,
                 last_sent_at: Instant(k.sent_ns),
                 store_id: RaftId(k.store),
@@ -408,13 +408,13 @@ fn truncate_text(text: &str) -> String {
     text[..end].to_owned()
 }
 
-fn encode_ownerships(list: impl Iterator<Item = GroupOwnership>) -> Option<wire::Ownerships> {
+fn encode_group_epochs(list: impl Iterator<Item = GroupOwnership>) -> Option<wire::Ownerships> {
     let (groups, epochs): (Vec<u32>, Vec<u64>) =
         list.take(MAX_GROUPS_PER_LIST).map(|o| (o.group.0, o.ownership_epoch)).unzip();
     (!groups.is_empty()).then_some(wire::Ownerships { groups, epochs })
 }
 
-fn decode_ownerships(
+fn decode_group_epochs(
     field: &'static str,
     list: Option<wire::Ownerships>,
 ) -> Result<Vec<GroupOwnership>, HeartbeatError> {
@@ -500,14 +500,14 @@ mod tests {
             synced_standbys: Some(vec![NodeId(65_535); 15]),
             groups_with_synced_flows: Vec::new(),
             log_timeline_id: 1 << 20,
-            other_timeline_ack: Some(HeartbeatAck {
+            diverged_log_heartbeat_ack: Some(HeartbeatAck {
                 instance_id: u64::MAX,
                 sent_at: Instant(u64::MAX),
                 term: 1 << 20,
             }),
             max_format_version: formats::NEWEST_REPLICATION_FORMAT,
             store_write_count: 1 << 40,
-            last_known_receiver_identity: Some(KnownReceiverIdentity {
+            receiver_process_and_store_ids: Some(ReceiverProcessAndStoreIds {
                 instance_id: u64::MAX,
                 last_sent_at: Instant(u64::MAX),
                 store_id: RaftId(u64::MAX),

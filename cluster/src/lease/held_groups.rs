@@ -186,7 +186,12 @@ impl LocalGroupLeases {
     }
 
     /// Queues a new ARP/ND announcement for every group that this node took over from `node`.
-    pub(super) fn announce_groups_taken_from(&self, node: NodeId, now: Instant, out: &mut VecDeque<Output>) {
+    pub(super) fn reannounce_vips_taken_over_from(
+        &self,
+        node: NodeId,
+        now: Instant,
+        out: &mut VecDeque<Output>,
+    ) {
         let taken = self
             .held_leases(now)
             .map(|(own, _)| own.group)
@@ -406,7 +411,7 @@ mod tests {
         Instant(ms * 1_000_000)
     }
 
-    fn empty_held_groups() -> LocalGroupLeases {
+    fn empty_group_leases() -> LocalGroupLeases {
         LocalGroupLeases::new(LOCAL_NODE, Duration::from_secs(1), 0)
     }
 
@@ -453,7 +458,7 @@ mod tests {
 
     /// Returns a node that answers for the group under epoch 1, with a grant until 80 ms.
     fn node_answering_arp() -> LocalGroupLeases {
-        let mut h = empty_held_groups();
+        let mut h = empty_group_leases();
         assign_group(&mut h, LOCAL_NODE, 1, 5);
         h.set_installed_tables_log_index(5);
         h.record_lease_grant(ownership_at_epoch(1), at_ms(80));
@@ -473,7 +478,7 @@ mod tests {
             (true, false, true, false),
             (true, true, false, false),
         ] {
-            let mut h = empty_held_groups();
+            let mut h = empty_group_leases();
             assign_group(&mut h, if assigned { LOCAL_NODE } else { OTHER_NODE }, 1, 5);
             h.set_installed_tables_log_index(if installed { 5 } else { 4 });
             if granted {
@@ -490,7 +495,7 @@ mod tests {
 
     #[test]
     fn early_grant_takes_effect_when_its_assignment_is_applied() {
-        let mut h = empty_held_groups();
+        let mut h = empty_group_leases();
         h.set_installed_tables_log_index(9);
         h.record_lease_grant(ownership_at_epoch(1), at_ms(80));
         assert_eq!(refresh_and_collect_outputs(&mut h, at_ms(10)), []);
@@ -500,7 +505,7 @@ mod tests {
 
     #[test]
     fn grant_for_another_epoch_is_ignored() {
-        let mut h = empty_held_groups();
+        let mut h = empty_group_leases();
         assign_group(&mut h, LOCAL_NODE, 2, 5);
         h.set_installed_tables_log_index(5);
         h.record_lease_grant(ownership_at_epoch(1), at_ms(80));
@@ -550,7 +555,7 @@ mod tests {
 
     #[test]
     fn release_before_the_assignment_prevents_the_lease() {
-        let mut h = empty_held_groups();
+        let mut h = empty_group_leases();
         h.set_installed_tables_log_index(9);
         h.release(ownership_at_epoch(1));
         assign_group(&mut h, LOCAL_NODE, 1, 5);
@@ -647,7 +652,7 @@ mod tests {
         assert_eq!(refresh_and_collect_outputs(&mut h, at_ms(5300)), []);
         assert!(!h.holds_any_lease(at_ms(5300)));
         // A node that never owned the group does not start forwarding for it.
-        let mut other = empty_held_groups();
+        let mut other = empty_group_leases();
         other.set_groups_awaiting_vip_move(vec![TEST_GROUP_ID]);
         assign_group(&mut other, OTHER_NODE, 2, 6);
         other.extend_leader_contact(at_ms(5200));

@@ -3,7 +3,7 @@
 //! A virtual machine can be reverted to a snapshot, a data directory can be restored from a backup,
 //! and either can be copied and run twice. Such a node has forgotten its promises: it could vote
 //! twice in one term, and the leader would rely on log entries that it no longer has. To detect
-//! this, each heartbeat carries the sender's record of the receiver ([`KnownReceiverIdentity`]).
+//! this, each heartbeat carries the sender's record of the receiver ([`ReceiverProcessAndStoreIds`]).
 //!
 //! | peers report | cause | reaction of this node |
 //! |---|---|---|
@@ -27,7 +27,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
 
-use super::heartbeat::{Heartbeat, KnownReceiverIdentity};
+use super::heartbeat::{Heartbeat, ReceiverProcessAndStoreIds};
 use super::limits::{MAX_PEERS, WARNING_LIFETIME};
 use super::local_node::LocalNode;
 use super::peers::PeerTable;
@@ -40,10 +40,10 @@ use crate::timing::Timing;
 const MIN_DUPLICATE_PROCESS_OVERLAP: Duration = Duration::from_secs(1);
 /// Number of consecutive leader heartbeats that must report this node as removed. A single
 /// heartbeat may have been in transit when the node joined.
-const REMOVAL_HEARTBEAT_THRESHOLD: u32 = 3;
+const HEARTBEATS_TO_CONFIRM_NODE_REMOVAL: u32 = 3;
 
 /// Detects duplicate node ids and disks restored from a backup. It tracks the process and Raft
-/// store of each peer ([`KnownReceiverIdentity`]), and what the peers report about this node.
+/// store of each peer ([`ReceiverProcessAndStoreIds`]), and what the peers report about this node.
 #[derive(Debug, Default)]
 pub(super) struct IdentityConflicts {
     /// Number of writes that the store contained when this process started.
@@ -64,7 +64,7 @@ pub(super) struct IdentityConflicts {
     outdated_store: Option<(RaftId, NodeId)>,
     /// The peer that revealed that the local clock was set back. That peer has received a timestamp
     /// from this process that is later than the current local time.
-    clock_rewind_seen_by: Option<NodeId>,
+    peer_that_saw_clock_rollback: Option<NodeId>,
     /// Number of consecutive leader heartbeats that reported this node as removed.
     removal_report_count: u32,
 }
@@ -119,10 +119,10 @@ impl IdentityConflicts {
         newest: &Heartbeat,
         removed: bool,
         voters: usize,
-    ) -> Option<KnownReceiverIdentity> {
+    ) -> Option<ReceiverProcessAndStoreIds> {
         let &(store, stored) = self.peer_raft_ids_and_write_counts.get(&newest.from.node())?;
         let stored = if voters == 2 { 0 } else { stored };
-        Some(KnownReceiverIdentity {
+        Some(ReceiverProcessAndStoreIds {
             instance_id: newest.instance_id,
             last_sent_at: newest.sent_at,
             store_id: store,
@@ -133,7 +133,7 @@ impl IdentityConflicts {
 
     /// Returns whether a heartbeat comes from a duplicate process, one that uses a node's id while
     /// that node's known process is still alive. Records any such duplicate.
-    pub(super) fn is_from_second_process(
+    pub(super) fn detect_duplicate_sender_process(
         &mut self,
         source: SocketAddr,
         beat: &Heartbeat,
@@ -168,7 +168,7 @@ impl IdentityConflicts {
     }
 
     /// Records the write count of the sender's store.
-    pub(super) fn record_peer_store(&mut self, beat: &Heartbeat, peers: &PeerTable) {
+    pub(super) fn record_peer_store_write_count(&mut self, beat: &Heartbeat, peers: &PeerTable) {
         let node = beat.from.node();
         if self.peer_raft_ids_and_write_counts.len() >= MAX_PEERS
             && !self.peer_raft_ids_and_write_counts.contains_key(&node)
@@ -188,7 +188,7 @@ impl IdentityConflicts {
     /// if the sender has received a timestamp from this process that lies in the future of the
     /// local clock. `settled` is true once all datagrams from this node's earlier processes have
     /// arrived.
-    pub(super) fn check_peer_record(
+    pub(super) fn check_identity_reported_by_peer(
         &mut self,
         beat: &Heartbeat,
         own: &LocalNode,
@@ -198,7 +198,7 @@ impl IdentityConflicts {
     ) -> bool {
         let from = beat.from.node();
         let same_cluster = beat.cluster_id != 0 && beat.cluster_id == own.cluster_id;
-        let Some(known) = beat.last_known_receiver_identity.filter(|_| same_cluster) else { return false };
+        let Some(known) = beat.receiver_process_and_store_ids.filter(|_| same_cluster) else { return false };
         if beat.is_leader {
             self.removal_report_count =
                 if known.is_removed { self.removal_report_count.saturating_add(1) } else { 0 };
@@ -209,7 +209,7 @@ impl IdentityConflicts {
         if known.instance_id == own.instance_id {
             self.processes_using_own_id.remove(&from);
             if known.last_sent_at > now {
-                self.clock_rewind_seen_by.get_or_insert(from);
+                self.peer_that_saw_clock_rollback.get_or_insert(from);
             }
             return known.last_sent_at > now;
         }
@@ -237,7 +237,7 @@ impl IdentityConflicts {
 
     /// Returns whether `source` is a duplicate process that uses the id of `node`. The votes of
     /// such a process must not count.
-    pub(super) fn is_second_process(&self, node: NodeId, source: SocketAddr, now: Instant) -> bool {
+    pub(super) fn is_known_duplicate_process(&self, node: NodeId, source: SocketAddr, now: Instant) -> bool {
         let second =
             self.duplicate_peer_processes.get(&node).filter(|second| second.source_address == source);
         second.is_some_and(|second| second.is_concurrent(now))
@@ -254,19 +254,19 @@ impl IdentityConflicts {
     /// Safety (promise rule): a duplicate process, or this node before it was restored, may have
     /// made promises that this process does not know about.
     pub(super) fn is_barred_from_voting(&self, own: &LocalNode, timing: &Timing, now: Instant) -> bool {
-        self.clock_rewind_seen_by.is_some()
+        self.peer_that_saw_clock_rollback.is_some()
             || self.is_store_outdated(own)
             || self.has_duplicate_process(timing, now)
     }
 
     /// Returns whether the leader reports that this node is no longer a member.
     pub(super) fn is_removed(&self) -> bool {
-        self.removal_report_count >= REMOVAL_HEARTBEAT_THRESHOLD
+        self.removal_report_count >= HEARTBEATS_TO_CONFIRM_NODE_REMOVAL
     }
 
     /// Returns the reason why this process must exit, or `None` if it may continue.
     pub(super) fn exit_reason(&self) -> Option<String> {
-        let by = self.clock_rewind_seen_by?;
+        let by = self.peer_that_saw_clock_rollback?;
         Some(format!(
             "this machine was restored to an earlier state, including its memory: node {} has received a \
              heartbeat from this process with a timestamp in the future. The process no longer knows how it \
@@ -323,7 +323,7 @@ mod tests {
     use crate::state::formats;
 
     /// The peers' record of node 1, whose instance number is 101.
-    const IDENTITY_KNOWN_TO_PEERS: KnownReceiverIdentity = KnownReceiverIdentity {
+    const IDENTITY_KNOWN_TO_PEERS: ReceiverProcessAndStoreIds = ReceiverProcessAndStoreIds {
         instance_id: 101,
         last_sent_at: Instant(0),
         store_id: RaftId(7 << 16 | 1),
@@ -331,10 +331,10 @@ mod tests {
         is_removed: false,
     };
 
-    fn receive_identity_from_peer(p: &mut LeaseCore, by: u64, known: KnownReceiverIdentity, ms: u64) {
+    fn receive_identity_from_peer(p: &mut LeaseCore, by: u64, known: ReceiverProcessAndStoreIds, ms: u64) {
         receive_heartbeat(
             p,
-            Heartbeat { last_known_receiver_identity: Some(known), ..heartbeat_from(by, at_ms(ms)) },
+            Heartbeat { receiver_process_and_store_ids: Some(known), ..heartbeat_from(by, at_ms(ms)) },
             at_ms(ms),
         );
     }
@@ -356,7 +356,7 @@ mod tests {
             receive_identity_from_peer(
                 &mut p,
                 2,
-                KnownReceiverIdentity {
+                ReceiverProcessAndStoreIds {
                     instance_id: 99,
                     last_sent_at: at_ms(3),
                     store_write_count: 10,
@@ -367,7 +367,7 @@ mod tests {
             receive_identity_from_peer(
                 &mut p,
                 3,
-                KnownReceiverIdentity {
+                ReceiverProcessAndStoreIds {
                     instance_id: 99,
                     last_sent_at: at_ms(9),
                     store_write_count: 9,
@@ -386,7 +386,7 @@ mod tests {
         receive_identity_from_peer(
             &mut p,
             3,
-            KnownReceiverIdentity { store_write_count: 11, ..IDENTITY_KNOWN_TO_PEERS },
+            ReceiverProcessAndStoreIds { store_write_count: 11, ..IDENTITY_KNOWN_TO_PEERS },
             1000,
         );
         assert!(p.is_barred_from_voting() && !p.may_vote(at_ms(5000)));
@@ -399,7 +399,7 @@ mod tests {
         receive_identity_from_peer(
             &mut p,
             3,
-            KnownReceiverIdentity {
+            ReceiverProcessAndStoreIds {
                 store_id: test_raft_id(3),
                 store_write_count: 99,
                 ..IDENTITY_KNOWN_TO_PEERS
@@ -417,7 +417,7 @@ mod tests {
         receive_identity_from_peer(
             &mut p,
             3,
-            KnownReceiverIdentity { store_write_count: 12, ..IDENTITY_KNOWN_TO_PEERS },
+            ReceiverProcessAndStoreIds { store_write_count: 12, ..IDENTITY_KNOWN_TO_PEERS },
             1000,
         );
         assert!(!p.is_barred_from_voting());
@@ -430,7 +430,7 @@ mod tests {
         receive_identity_from_peer(
             &mut p,
             2,
-            KnownReceiverIdentity {
+            ReceiverProcessAndStoreIds {
                 last_sent_at: at_ms(200),
                 store_write_count: 0,
                 ..IDENTITY_KNOWN_TO_PEERS
@@ -441,7 +441,7 @@ mod tests {
         receive_identity_from_peer(
             &mut p,
             2,
-            KnownReceiverIdentity {
+            ReceiverProcessAndStoreIds {
                 last_sent_at: at_ms(90_000),
                 store_write_count: 0,
                 ..IDENTITY_KNOWN_TO_PEERS
@@ -459,7 +459,7 @@ mod tests {
             receive_identity_from_peer(
                 &mut p,
                 2,
-                KnownReceiverIdentity {
+                ReceiverProcessAndStoreIds {
                     instance_id: 99,
                     last_sent_at: at_ms(ms),
                     store_write_count: 0,
@@ -497,7 +497,7 @@ mod tests {
         // The duplicate process must get a reply, because it receives no regular heartbeats.
         let answers = |o: &Output| {
             matches!(o, Output::SendHeartbeat { address, heartbeat: beat, .. }
-            if address.ip() == Ipv4Addr::new(10, 0, 0, 99) && beat.last_known_receiver_identity.is_some_and(|k| k.instance_id == 102) && beat.lease_grants.is_empty())
+            if address.ip() == Ipv4Addr::new(10, 0, 0, 99) && beat.receiver_process_and_store_ids.is_some_and(|k| k.instance_id == 102) && beat.lease_grants.is_empty())
         };
         assert!(drain_outputs(&mut p).iter().any(answers));
         assert!(p.is_duplicate_process(NodeId(2), "10.0.0.99:7800".parse().unwrap()));
@@ -526,10 +526,10 @@ mod tests {
         let mut removed = restored_node();
         for ms in [1000, 1020, 1040] {
             assert!(!removed.is_removed());
-            let known = Some(KnownReceiverIdentity { is_removed: true, ..IDENTITY_KNOWN_TO_PEERS });
+            let known = Some(ReceiverProcessAndStoreIds { is_removed: true, ..IDENTITY_KNOWN_TO_PEERS });
             receive_heartbeat(
                 &mut removed,
-                Heartbeat { last_known_receiver_identity: known, ..leader_heartbeat(2, 9, at_ms(ms)) },
+                Heartbeat { receiver_process_and_store_ids: known, ..leader_heartbeat(2, 9, at_ms(ms)) },
                 at_ms(ms),
             );
         }
@@ -544,7 +544,7 @@ mod tests {
         receive_heartbeat(
             &mut removed,
             Heartbeat {
-                last_known_receiver_identity: Some(IDENTITY_KNOWN_TO_PEERS),
+                receiver_process_and_store_ids: Some(IDENTITY_KNOWN_TO_PEERS),
                 ..leader_heartbeat(2, 9, at_ms(1060))
             },
             at_ms(1060),

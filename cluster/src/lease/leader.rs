@@ -37,7 +37,7 @@ pub(super) struct LeaderState {
     ///
     /// Safety (transfer rule): once this is set, no other node receives a grant for the rest of the
     /// term.
-    pub(super) committed_successor: Option<NodeId>,
+    pub(super) final_leadership_transfer_target: Option<NodeId>,
     /// While a leadership transfer is being prepared, the only node that still receives leases.
     pub(super) transfer_target: Option<NodeId>,
     last_lease_grants: BTreeMap<GroupId, LeaseGrantRecord>,
@@ -79,7 +79,7 @@ impl LeaderState {
             follower_acks: BTreeMap::new(),
             lease_expires_at: Instant::default(),
             first_entry_applied: false,
-            committed_successor: None,
+            final_leadership_transfer_target: None,
             transfer_target: None,
             last_lease_grants: BTreeMap::new(),
             revoked_groups: BTreeSet::new(),
@@ -101,7 +101,7 @@ impl LeaderState {
     }
 
     /// Drops the leader lease. Only heartbeats that are sent from `now` on can establish a new one.
-    pub(super) fn restart_lease(&mut self, now: Instant) {
+    pub(super) fn reset_leader_lease(&mut self, now: Instant) {
         self.counting_acks_since = now;
         self.voter_acks.clear();
         self.lease_expires_at = Instant::default();
@@ -133,7 +133,7 @@ impl LeaderState {
     /// Returns whether `node` has acknowledged a heartbeat within the duration `within`. A new
     /// leader assumes this of every node until `within` has passed. A node that sends heartbeats
     /// but receives none cannot renew its leases.
-    pub(super) fn is_followed_by(&self, node: RaftId, now: Instant, within: Duration) -> bool {
+    pub(super) fn has_recent_ack_from(&self, node: RaftId, now: Instant, within: Duration) -> bool {
         let newest = self
             .follower_acks
             .get(&node)
@@ -172,13 +172,13 @@ impl LeaderState {
     /// Returns whether `node` may be granted leases. During a leadership transfer, only the target
     /// may (transfer rule).
     pub(super) fn may_grant_leases_to(&self, node: NodeId) -> bool {
-        self.committed_successor.or(self.transfer_target).is_none_or(|only| only == node)
+        self.final_leadership_transfer_target.or(self.transfer_target).is_none_or(|only| only == node)
     }
 
     /// Returns whether this leader may grant leases and heartbeats get through to and from `peer`.
     /// Only then does the leader confirm to the peer that they are in contact.
     pub(super) fn has_two_way_contact_with(&self, peer: &Peer, timing: &Timing, now: Instant) -> bool {
-        let follows = |from| self.is_followed_by(from, now, acknowledgement_timeout(timing));
+        let follows = |from| self.has_recent_ack_from(from, now, acknowledgement_timeout(timing));
         self.may_grant_leases(now)
             && peer.last_heartbeat.as_ref().is_some_and(|h| follows(h.heartbeat.from))
             && peer.is_alive(now, peer_unreachable_timeout(timing))
@@ -204,19 +204,19 @@ impl LeaderState {
             self.lease_expires_at
         };
         let contact = match self.has_two_way_contact_with(peer, timing, now) {
-            true => peer.deadline_on_peer_clock(end, |left| timing.shorten_for_drift(left)),
+            true => peer.deadline_on_peer_clock(end, |left| timing.subtract_clock_drift_margin(left)),
             false => None,
         };
         let Some(contact) = contact else {
             return OutgoingLeaseGrants { release_requests: releases, ..OutgoingLeaseGrants::default() };
         };
-        peer.sent_contact_deadline = end;
+        peer.last_sent_leader_contact_deadline = end;
         // The granted lease was shortened only to allow for `drift_ppm`. While chrony slews a
         // clock, it can therefore slightly outlast the leader's lease. That is safe, because voters
         // wait longer still before they elect a new leader. Record the latest possible expiry, so
         // that this leader does not reassign the group earlier.
         let from = peer.last_heartbeat.as_ref().map_or(now, |h| h.received_at);
-        let until = from.saturating_add(timing.lengthen_for_drift(contact.valid_for)).max(end);
+        let until = from.saturating_add(timing.add_clock_drift_margin(contact.valid_for)).max(end);
         // During a leadership transfer, the leader may still confirm contact with a node to which
         // it grants no lease. The node can then forward frames that still reach it, but cannot
         // answer ARP/ND for any address.
@@ -332,20 +332,20 @@ mod tests {
         let within = Duration::from_millis(50);
         // A new leader assumes that nodes follow it until they have had time to acknowledge.
         assert!(
-            l.is_followed_by(test_raft_id(2), at_ms(150), within)
-                && !l.is_followed_by(test_raft_id(2), at_ms(151), within)
+            l.has_recent_ack_from(test_raft_id(2), at_ms(150), within)
+                && !l.has_recent_ack_from(test_raft_id(2), at_ms(151), within)
         );
         l.record_ack(test_raft_id(3), at_ms(150), at_ms(160));
         assert!(
-            l.is_followed_by(test_raft_id(3), at_ms(200), within)
-                && !l.is_followed_by(test_raft_id(3), at_ms(201), within)
+            l.has_recent_ack_from(test_raft_id(3), at_ms(200), within)
+                && !l.has_recent_ack_from(test_raft_id(3), at_ms(201), within)
         );
     }
 
     #[test]
     fn leader_grants_leases_only_to_its_successor_during_a_transfer() {
         let mut l = LeaderState::new(1, at_ms(100), vec![test_raft_id(1)]);
-        l.committed_successor = Some(NodeId(2));
+        l.final_leadership_transfer_target = Some(NodeId(2));
         l.transfer_target = None;
         assert!(
             l.may_grant_leases_to(NodeId(2))

@@ -10,11 +10,11 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, Health, NodeId};
 
 use super::all_active::{AllActiveGroups, ForwardingInputs};
-use super::death_notice::{DeathNotice, OwnDeathNotice, PreparedDeathNotice};
+use super::death_notice::{DeathNotice, ExitNoticePublisher, PreparedDeathNotice};
 use super::follower::{FollowerState, LeaderProcess};
 use super::health_results::HealthCheckResults;
 use super::heartbeat::{
-    Heartbeat, HeartbeatAck, KnownReceiverIdentity, LeaderContactDeadline, MAX_HEALTH_CHECK_RESULTS,
+    Heartbeat, HeartbeatAck, LeaderContactDeadline, MAX_HEALTH_CHECK_RESULTS, ReceiverProcessAndStoreIds,
 };
 use super::held_groups::{GroupOwnerAssignment, LocalGroupLeases};
 use super::identity_conflicts::IdentityConflicts;
@@ -26,7 +26,7 @@ use super::output::{Outbox, Output};
 use super::pause::PauseDetector;
 use super::peers::{Peer, PeerTable, PeerView};
 use super::rejected_peers::{DecryptFailure, LocalClusterStatus, RejectedPeers};
-use super::timeline::{LogTimelineTracker, TimelineReaction};
+use super::timeline::{DivergedLogAction, LogTimelineTracker};
 use crate::api::{HealthObservation, LeaseUpdate, SelfHealth};
 use crate::config::Config;
 use crate::ownership::GroupOwnership;
@@ -81,7 +81,7 @@ pub struct LeaseCore {
     liveness: Liveness,
     pause_detector: PauseDetector,
     health_check_results: HealthCheckResults,
-    own_death_notice: OwnDeathNotice,
+    own_death_notice: ExitNoticePublisher,
     pub(super) outbox: Outbox,
 }
 
@@ -98,7 +98,7 @@ impl LeaseCore {
     ) -> LeaseCore {
         let timing = config.timing;
         let mut peers = PeerTable::new(peer_unreachable_timeout(&timing));
-        config.peers.iter().for_each(|p| peers.add_permanent_peer(p.id, p.address));
+        config.peers.iter().for_each(|p| peers.add_permanent_heartbeat_recipient(p.id, p.address));
         LeaseCore {
             timing,
             local_node: LocalNode::new(config, me, cluster),
@@ -121,7 +121,7 @@ impl LeaseCore {
             liveness: Liveness::new(now),
             pause_detector: PauseDetector::default(),
             health_check_results: HealthCheckResults::default(),
-            own_death_notice: OwnDeathNotice::default(),
+            own_death_notice: ExitNoticePublisher::default(),
             outbox: Outbox::default(),
         }
     }
@@ -213,10 +213,10 @@ impl LeaseCore {
     /// Returns the node to examine after a heartbeat from `source` failed to decrypt, which is the
     /// node configured at this address. Returns `None` if that node also sends valid heartbeats or
     /// was examined recently.
-    pub fn peer_for_decrypt_diagnosis(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
+    pub fn peer_to_diagnose_decrypt_failure(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
         self.peers
             .find_unreachable_by_address(source, now)
-            .filter(|node| self.rejected_peers.needs_diagnosis(*node, now))
+            .filter(|node| self.rejected_peers.should_diagnose_decrypt_failure(*node, now))
     }
 
     /// Records why the heartbeats of `node` cannot be decrypted.
@@ -235,7 +235,7 @@ impl LeaseCore {
     /// Safety (release rule): a heartbeat is composed only after all queued lease updates were
     /// executed, so it never reports a release that the data path has not applied.
     pub fn poll_output(&mut self) -> Option<Output> {
-        if let Some(group) = self.all_active_groups.next_pending_group() {
+        if let Some(group) = self.all_active_groups.next_group_needing_lease_write() {
             let lease = self.all_active_groups.extend_lease(group, self.local_group_leases.lease(group));
             return Some(Output::SetLease { group, lease });
         }
@@ -263,7 +263,7 @@ impl LeaseCore {
 
     /// Returns whether [`LeaseCore::poll_output`] has work to do.
     pub(crate) fn has_output(&self) -> bool {
-        self.all_active_groups.has_pending_group()
+        self.all_active_groups.has_group_needing_lease_write()
             || !self.outbox.queue.is_empty()
             || self.outbox.last_output_ends_lease
             || self.peers.iter().any(|p| p.heartbeat_due || p.reply_due)
@@ -464,7 +464,7 @@ impl LeaseCore {
 
     /// Sets the node that this node has chosen to create the cluster. This applies only while this
     /// node's store is empty.
-    pub(crate) fn set_chosen_founder_node(&mut self, support: Option<NodeId>) {
+    pub(crate) fn set_chosen_bootstrap_node(&mut self, support: Option<NodeId>) {
         if self.local_node.chosen_founder_node != support {
             self.local_node.chosen_founder_node = support;
             self.peers.schedule_heartbeats();
@@ -487,7 +487,7 @@ impl LeaseCore {
     /// Sets the ID of this node's Raft log history. Call this after a node with an empty store has
     /// installed a snapshot.
     pub(crate) fn set_timeline(&mut self, timeline: u64) {
-        self.log_timeline_tracker.own_timeline = timeline;
+        self.log_timeline_tracker.own_log_history_id = timeline;
     }
 
     /// Starts a new log history (timeline) under a new Raft id when this node enters standalone
@@ -496,7 +496,7 @@ impl LeaseCore {
         self.advance_clock(now);
         self.stop_leading();
         self.local_node.raft_id = me;
-        self.log_timeline_tracker.own_timeline = timeline;
+        self.log_timeline_tracker.own_log_history_id = timeline;
         self.follower_state.leader = None;
         self.peers.clear_acknowledgements();
         self.peers.schedule_heartbeats();
@@ -545,7 +545,7 @@ impl LeaseCore {
     /// Safety (promise rule): the caller must hold the lock from its check of
     /// [`LeaseCore::may_vote`] until this call. Otherwise the heartbeat thread could renew the
     /// old leader's lease in between.
-    pub fn raise_min_term(&mut self, term: u64) {
+    pub fn reject_leaders_below_term(&mut self, term: u64) {
         if self.leader_state.as_ref().is_some_and(|l| l.term < term) {
             self.stop_leading();
         }
@@ -563,7 +563,7 @@ impl LeaseCore {
             self.follower_state.last_election_term = term;
             // Reject further grants from earlier leaders, including this node. Their heartbeats may
             // still be queued in the network card.
-            self.raise_min_term(term);
+            self.reject_leaders_below_term(term);
             self.local_group_leases.stop_answering_arp(self.now, &mut self.outbox.queue);
         }
     }
@@ -571,7 +571,7 @@ impl LeaseCore {
     /// Starts leading in `term`. The leader has no lease until a quorum acknowledges a heartbeat.
     pub(crate) fn start_leading(&mut self, term: u64, voters: Vec<RaftId>, now: Instant) {
         self.advance_clock(now);
-        self.raise_min_term(term);
+        self.reject_leaders_below_term(term);
         self.leader_state = Some(LeaderState::new(term, self.now, voters));
         self.follower_state.last_election_term = term;
         self.follower_state.leader = None;
@@ -621,7 +621,7 @@ impl LeaseCore {
     /// `target` win the next term despite all promises. So the restriction stays even if the
     /// transfer fails, and only `target` itself can hold an old grant when it wins. The grants to
     /// `target` continue, so its groups keep their owner however long the transfer takes.
-    pub(crate) fn commit_to_successor(&mut self, target: NodeId, now: Instant) -> bool {
+    pub(crate) fn finalize_leadership_transfer_target(&mut self, target: NodeId, now: Instant) -> bool {
         self.advance_clock(now);
         let answers = self.local_group_leases.held_leases(self.now).next().is_some()
             || !self.outbox.all_leases_written();
@@ -632,7 +632,7 @@ impl LeaseCore {
         if answers || l.last_grant_expiry(target) > self.now {
             return false;
         }
-        l.committed_successor = Some(target);
+        l.final_leadership_transfer_target = Some(target);
         // Renew the next leader's leases first. It starts an election as soon as it receives
         // `MsgTimeoutNow`, and accepts no renewals until it has won.
         self.renew_leases();
@@ -642,7 +642,7 @@ impl LeaseCore {
 
     /// Stops renewing a group's lease and asks its owner to release it. If this node is the owner,
     /// it releases the group immediately.
-    pub(crate) fn revoke_group(&mut self, o: GroupOwnership, now: Instant) {
+    pub(crate) fn revoke_group_lease(&mut self, o: GroupOwnership, now: Instant) {
         self.advance_clock(now);
         let Some(l) = &mut self.leader_state else { return };
         if l.revoked_groups.insert(o) {
@@ -662,7 +662,7 @@ impl LeaseCore {
     /// Returns whether the group can be reassigned, because its owner has released it or the last
     /// grant has expired. Always returns `false` on a node that is not the leader.
     ///
-    /// Safety (release rule): call [`LeaseCore::revoke_group`] first, so that no new grant follows
+    /// Safety (release rule): call [`LeaseCore::revoke_group_lease`] first, so that no new grant follows
     /// this check. Only a release by the process that received the grant counts. Grants of earlier
     /// terms to other nodes expired before this leader was elected.
     pub(crate) fn can_reassign_group(&self, o: GroupOwnership, now: Instant) -> bool {
@@ -683,7 +683,7 @@ impl LeaseCore {
     }
 
     /// Returns whether `node` reports that it has released the group.
-    pub(crate) fn is_released_by(&self, node: NodeId, o: GroupOwnership) -> bool {
+    pub(crate) fn is_group_released_by_node(&self, node: NodeId, o: GroupOwnership) -> bool {
         if node == self.local_node.identity.id {
             return self.local_group_leases.has_released(o);
         }
@@ -791,7 +791,7 @@ impl LeaseCore {
 
     /// Returns whether the newest process of `node` is known to have exited, even if that node's
     /// Raft log has diverged in standalone mode.
-    pub(crate) fn has_died(&self, node: NodeId) -> bool {
+    pub(crate) fn has_peer_process_exited(&self, node: NodeId) -> bool {
         let peer = self.peers.get(node).filter(|p| p.is_dead());
         peer.and_then(|p| p.last_heartbeat.as_ref())
             .is_some_and(|h| self.last_heartbeat_at(node) == Some(h.received_at))
@@ -913,7 +913,7 @@ impl LeaseCore {
     /// Returns whether `source` is a duplicate process that uses the id of `node`. The votes of
     /// such a process must not count.
     pub fn is_duplicate_process(&self, node: NodeId, source: SocketAddr) -> bool {
-        self.identity_conflicts.is_second_process(node, source, self.now)
+        self.identity_conflicts.is_known_duplicate_process(node, source, self.now)
     }
 
     /// Returns whether this node must neither vote nor acknowledge heartbeats. See
@@ -972,7 +972,9 @@ impl LeaseCore {
     fn peer_view(&self, p: &Peer) -> Option<PeerView> {
         let acknowledgement_timeout = acknowledgement_timeout(&self.timing);
         let follows = |id| {
-            self.leader_state.as_ref().is_none_or(|l| l.is_followed_by(id, self.now, acknowledgement_timeout))
+            self.leader_state
+                .as_ref()
+                .is_none_or(|l| l.has_recent_ack_from(id, self.now, acknowledgement_timeout))
         };
         p.status_snapshot(self.now, peer_unreachable_timeout(&self.timing), follows)
     }
@@ -992,37 +994,37 @@ impl LeaseCore {
         let has_cluster = self.local_node.cluster_id != 0 && beat.cluster_id != 0;
         if has_cluster && beat.cluster_id != self.local_node.cluster_id {
             let works = beat.is_leader || !beat.held_leases.is_empty();
-            self.rejected_peers.record_other_cluster(from, works, self.now);
+            self.rejected_peers.record_cluster_id_mismatch(from, works, self.now);
             return Err(HeartbeatIgnoreReason::OtherCluster);
         }
-        self.rejected_peers.clear_other_cluster(node);
+        self.rejected_peers.clear_cluster_id_mismatch(node);
         // First check whether this machine was paused. The sender's clock can reveal a pause even
         // if the sender has a diverged Raft log or an old term.
         let process = (self.local_node.instance_id, self.follower_state.started_at);
         if self.pause_detector.observe_heartbeat(&beat, process, self.now, &self.timing) {
             self.end_all_leases();
         }
-        if has_cluster && beat.log_timeline_id != self.log_timeline_tracker.own_timeline {
+        if has_cluster && beat.log_timeline_id != self.log_timeline_tracker.own_log_history_id {
             self.handle_other_timeline(node, &beat);
             return Err(HeartbeatIgnoreReason::OtherTimeline);
         }
         // Safety (timing rule): a voter's promise not to vote outlasts the leader's lease only if
         // both nodes use the same timing settings.
-        if !self.timing.differing_settings(&beat.timing).is_empty() {
+        if !self.timing.mismatched_timing_settings(&beat.timing).is_empty() {
             self.rejected_peers.record_timing_mismatch(node, &beat.identity.name, beat.timing, self.now);
             return Err(HeartbeatIgnoreReason::OtherTiming);
         }
         self.rejected_peers.clear_rejection(node);
-        if !self.peers.ensure_capacity_for(node, self.now) {
+        if !self.peers.ensure_capacity_for_peer(node, self.now) {
             return Err(HeartbeatIgnoreReason::PeerTableFull);
         }
-        if self.log_timeline_tracker.mark_same_timeline(node) {
+        if self.log_timeline_tracker.clear_peer_log_divergence(node) {
             // Announce this node's addresses again, because the sender may have announced them
             // while the two nodes' Raft logs were diverged.
             self.local_group_leases.reannounce_vips(self.now, &mut self.outbox.queue);
         }
         self.check_identity(source, &beat);
-        self.yield_to_successor(&beat);
+        self.end_leases_if_superseded(&beat);
         let peer = self.peers.get_or_insert_peer(node, source);
         if !peer.is_permanent {
             peer.address = beat.identity.address;
@@ -1046,7 +1048,7 @@ impl LeaseCore {
             |h: &(GroupOwnership, _)| self.local_group_leases.answers_arp_for_group(h.0.group, self.now);
         if peer.resumed_after_heartbeat_gap && !held.iter().any(answers_still) {
             peer.resumed_after_heartbeat_gap = false;
-            self.local_group_leases.announce_groups_taken_from(node, self.now, &mut self.outbox.queue);
+            self.local_group_leases.reannounce_vips_taken_over_from(node, self.now, &mut self.outbox.queue);
         }
         // Safety (promise rule): acknowledge a leader's heartbeat only if its term is current, and
         // always renew the promise not to vote at the same time.
@@ -1115,7 +1117,7 @@ impl LeaseCore {
     /// heartbeat is otherwise ignored. After a pause, the successor may be a newly started process
     /// whose heartbeats are not accepted yet, because the local clock suggests that the previous
     /// process sent a heartbeat a moment ago.
-    fn yield_to_successor(&mut self, beat: &Heartbeat) {
+    fn end_leases_if_superseded(&mut self, beat: &Heartbeat) {
         if beat.is_leader {
             self.record_election(beat.term);
         }
@@ -1140,13 +1142,13 @@ impl LeaseCore {
     /// sender's.
     fn check_identity(&mut self, source: SocketAddr, beat: &Heartbeat) {
         let (node, now) = (beat.from.node(), self.now);
-        if self.identity_conflicts.is_from_second_process(source, beat, &self.peers, now) {
+        if self.identity_conflicts.detect_duplicate_sender_process(source, beat, &self.peers, now) {
             if !beat.is_reply {
                 // Tell the duplicate process about the conflict. It receives no other heartbeats,
                 // and its own are ignored.
                 let answer = Heartbeat {
                     is_reply: true,
-                    last_known_receiver_identity: self.receiver_record_for(node),
+                    receiver_process_and_store_ids: self.receiver_record_for(node),
                     ..self.heartbeat_with_common_fields()
                 };
                 self.outbox.queue.push_back(Output::SendHeartbeat {
@@ -1157,18 +1159,24 @@ impl LeaseCore {
             }
             return;
         }
-        self.identity_conflicts.record_peer_store(beat, &self.peers);
+        self.identity_conflicts.record_peer_store_write_count(beat, &self.peers);
         // After the minimum election timeout, no datagram from this node's previous process is
         // still in transit.
         let settled = now >= self.follower_state.started_at.saturating_add(self.timing.min_election_timeout);
-        if self.identity_conflicts.check_peer_record(beat, &self.local_node, &self.peers, settled, now) {
+        if self.identity_conflicts.check_identity_reported_by_peer(
+            beat,
+            &self.local_node,
+            &self.peers,
+            settled,
+            now,
+        ) {
             self.drop_leases_and_assignments();
             self.outbox.wake_raft_thread();
         }
         // Do not discard the Raft store of a cloned machine while the original machine is still
         // running. An operator must decide which of the two to keep.
         let is_accepted_process = beat
-            .last_known_receiver_identity
+            .receiver_process_and_store_ids
             .is_none_or(|known| known.instance_id == self.local_node.instance_id);
         if beat.is_leader
             && beat.term >= self.follower_state.min_accepted_term
@@ -1176,7 +1184,7 @@ impl LeaseCore {
             && is_accepted_process
             && self
                 .log_timeline_tracker
-                .start_adopting_peer_timeline(node, self.log_timeline_tracker.own_timeline)
+                .start_adopting_peer_log(node, self.log_timeline_tracker.own_log_history_id)
         {
             // The leader has the entries that this store lacks. The Raft thread now empties the
             // store and rejoins, as it does when it abandons a diverged log history.
@@ -1188,7 +1196,7 @@ impl LeaseCore {
     /// Processes a heartbeat from a node of this cluster whose log history (timeline) has diverged
     /// in standalone mode.
     fn handle_other_timeline(&mut self, node: NodeId, beat: &Heartbeat) {
-        let echoes_this_process = beat.other_timeline_ack.is_some_and(|m| {
+        let echoes_this_process = beat.diverged_log_heartbeat_ack.is_some_and(|m| {
             m.instance_id == self.local_node.instance_id
                 && (self.follower_state.started_at..=self.now).contains(&m.sent_at)
         });
@@ -1198,15 +1206,15 @@ impl LeaseCore {
             return;
         };
         match meeting {
-            TimelineReaction::StartYielding => {
+            DivergedLogAction::StartYielding => {
                 self.drop_leases_and_assignments();
                 self.outbox.wake_raft_thread();
             }
-            TimelineReaction::HigherTimelineSeen => self.outbox.wake_raft_thread(),
-            TimelineReaction::ReannounceVips => {
+            DivergedLogAction::HigherTimelineSeen => self.outbox.wake_raft_thread(),
+            DivergedLogAction::ReannounceVips => {
                 self.local_group_leases.reannounce_vips(self.now, &mut self.outbox.queue)
             }
-            TimelineReaction::ReplyOnly => {}
+            DivergedLogAction::ReplyOnly => {}
         }
         if !beat.is_reply
             && let Some(peer) = self.peers.get_mut(node)
@@ -1231,8 +1239,8 @@ impl LeaseCore {
             leader_contact_deadline: granted.contact_deadline,
             lease_grants: granted.grants,
             lease_release_requests: granted.release_requests,
-            other_timeline_ack: self.log_timeline_tracker.heartbeat_ack_for(to),
-            last_known_receiver_identity: self.receiver_record_for(to),
+            diverged_log_heartbeat_ack: self.log_timeline_tracker.heartbeat_ack_for(to),
+            receiver_process_and_store_ids: self.receiver_record_for(to),
             ..self.heartbeat_with_common_fields()
         };
         let is_barred = self.is_barred_from_voting();
@@ -1268,7 +1276,7 @@ impl LeaseCore {
 
     /// Returns the last known process and Raft store of `node`, for the next heartbeat to that
     /// node.
-    pub(super) fn receiver_record_for(&self, node: NodeId) -> Option<KnownReceiverIdentity> {
+    pub(super) fn receiver_record_for(&self, node: NodeId) -> Option<ReceiverProcessAndStoreIds> {
         // A leader may not know all members until the first entry of its term is applied.
         let certain = self.leader_state.as_ref().is_some_and(|l| l.first_entry_applied);
         let removed = certain && !self.peers.is_member(node);
@@ -1314,11 +1322,11 @@ impl LeaseCore {
             // A leader omits the list of groups whose flows it has. No other node reads that list,
             // and the heartbeat may need the space for lease grants.
             groups_with_synced_flows: self.groups_with_synced_flows().filter(|_| !leads).collect(),
-            log_timeline_id: self.log_timeline_tracker.own_timeline,
-            other_timeline_ack: None,
+            log_timeline_id: self.log_timeline_tracker.own_log_history_id,
+            diverged_log_heartbeat_ack: None,
             max_format_version: formats::NEWEST_REPLICATION_FORMAT,
             store_write_count: self.identity_conflicts.store_write_count(),
-            last_known_receiver_identity: None,
+            receiver_process_and_store_ids: None,
             forwards_all_active: self.all_active_groups.is_forwarding(),
         }
     }
@@ -1339,7 +1347,7 @@ impl LeaseCore {
     fn renew_leases(&mut self) {
         let now = self.now;
         if let Some(l) = &mut self.leader_state {
-            let retired = l.committed_successor.is_some();
+            let retired = l.final_leadership_transfer_target.is_some();
             let lease = if retired { self.timing.longest_safe_lease() } else { self.timing.lease_duration };
             l.renew_lease(self.local_node.raft_id, lease, now);
             if l.may_grant_leases(now) {
@@ -1355,7 +1363,7 @@ impl LeaseCore {
                 // one. This happens after the leader has stalled. Its first replies cannot renew
                 // the nodes' leases, because it has not regained its own lease yet.
                 let soon = self.next_heartbeat_at.saturating_add(self.timing.heartbeat_interval / 2).min(end);
-                for p in self.peers.iter_mut().filter(|p| p.sent_contact_deadline < soon) {
+                for p in self.peers.iter_mut().filter(|p| p.last_sent_leader_contact_deadline < soon) {
                     p.reply_due |= l.has_two_way_contact_with(p, &self.timing, now);
                 }
             }
@@ -1447,9 +1455,9 @@ impl LeaseCore {
             // dropped would have expired.
             self.follower_state.own_lease_expires_at =
                 self.follower_state.own_lease_expires_at.max(l.lease_expires_at);
-            l.restart_lease(self.now);
+            l.reset_leader_lease(self.now);
         }
-        self.peers.iter_mut().for_each(|p| p.sent_contact_deadline = Instant::default());
+        self.peers.iter_mut().for_each(|p| p.last_sent_leader_contact_deadline = Instant::default());
         self.local_group_leases.end_leases(self.now, &mut self.outbox.queue);
         self.all_active_groups.stop_forwarding();
         self.refresh_all_active_leases();

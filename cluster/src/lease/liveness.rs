@@ -31,7 +31,7 @@ use crate::time::Instant;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node steps down this long after its store has failed. A leader waits twice as long, so that it
 /// first learns whether the other nodes' stores have failed too.
-const STORE_FAILURE_DELAY: Duration = Duration::from_secs(1);
+const STORE_FAILURE_STEP_DOWN_DELAY: Duration = Duration::from_secs(1);
 
 /// Tracks when each component that applies changes last made progress.
 #[derive(Debug)]
@@ -115,7 +115,7 @@ impl Liveness {
 
     /// Returns whether the store failed so long ago that this node should step down.
     pub(super) fn has_store_failed(&self, leads: bool, now: Instant) -> bool {
-        let wait = if leads { STORE_FAILURE_DELAY * 2 } else { STORE_FAILURE_DELAY };
+        let wait = if leads { STORE_FAILURE_STEP_DOWN_DELAY * 2 } else { STORE_FAILURE_STEP_DOWN_DELAY };
         self.store_failed_at.is_some_and(|at| now.duration_since(at) >= wait)
     }
 
@@ -142,7 +142,7 @@ impl Liveness {
             Some((index, _)) if installed < index => {
                 // If the other balancers lag too, a change of owner would not help, so restart the
                 // timer.
-                if peers.all_balancers_lag(index, now) {
+                if peers.all_peers_have_outdated_tables(index, now) {
                     self.forwarding_table_lag = Some((index, now));
                 }
             }

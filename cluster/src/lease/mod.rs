@@ -137,8 +137,8 @@ mod timeline;
 pub use crate::ownership::GroupOwnership;
 pub use death_notice::{DEATH_NOTICE_MAX_BYTES, DeathNotice, PreparedDeathNotice};
 pub use heartbeat::{
-    HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, KnownReceiverIdentity,
-    LeaderContactDeadline, MAX_GROUPS_PER_LIST, MAX_HEALTH_CHECK_RESULTS,
+    HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, LeaderContactDeadline, MAX_GROUPS_PER_LIST,
+    MAX_HEALTH_CHECK_RESULTS, ReceiverProcessAndStoreIds,
 };
 pub use held_groups::GroupOwnerAssignment;
 pub use lease_core::{HeartbeatIgnoreReason, LeaseCore};

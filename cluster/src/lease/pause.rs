@@ -69,12 +69,12 @@ use crate::timing::Timing;
 /// limits such detections per peer, and gains one token per [`TOKEN_REFILL_INTERVAL`]. Each
 /// detection interrupts the leases for a round trip, so a faulty clock interrupts them for less
 /// than 0.1 % of the time.
-const PAUSE_RATE_LIMIT_BURST: u32 = 60;
-/// Interval at which a token is added to the bucket of size [`PAUSE_RATE_LIMIT_BURST`].
+const PAUSE_DETECTION_BURST_LIMIT: u32 = 60;
+/// Interval at which a token is added to the bucket of size [`PAUSE_DETECTION_BURST_LIMIT`].
 const TOKEN_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of earlier processes per node whose clock offsets are remembered.
-const MAX_FORMER_PROCESSES: usize = 4;
+const MAX_REMEMBERED_PEER_CLOCK_OFFSETS: usize = 4;
 
 /// Returns how far a peer's clock must jump ahead for this machine to conclude that it was paused.
 /// A pause that endangers the leases is much longer. The jump of a virtual machine's clock after
@@ -95,7 +95,7 @@ struct PeerClock {
     /// The maximum clock offset for each process that ran on the peer before its current one.
     /// Keeping them separate stops a late heartbeat from an old process from erasing the current
     /// offset.
-    former_process_offsets: Vec<(u64, Option<(ClockOffset, Instant)>)>,
+    previous_process_clock_offsets: Vec<(u64, Option<(ClockOffset, Instant)>)>,
     /// The peer's maximum clock offset before this machine was last paused. It is kept until the
     /// duration of the pause has been measured.
     offset_before_pause: Option<ClockOffset>,
@@ -121,9 +121,9 @@ impl PeerClock {
         PeerClock {
             instance_id: instance,
             max_offset: None,
-            former_process_offsets: Vec::new(),
+            previous_process_clock_offsets: Vec::new(),
             offset_before_pause: None,
-            rate_limit_tokens: PAUSE_RATE_LIMIT_BURST,
+            rate_limit_tokens: PAUSE_DETECTION_BURST_LIMIT,
             tokens_refilled_at: now,
         }
     }
@@ -136,7 +136,7 @@ impl PeerClock {
     fn take_rate_limit_token(&mut self, now: Instant) -> bool {
         let earned = now.duration_since(self.tokens_refilled_at).as_secs() / TOKEN_REFILL_INTERVAL.as_secs();
         if earned > 0 {
-            self.rate_limit_tokens = PAUSE_RATE_LIMIT_BURST
+            self.rate_limit_tokens = PAUSE_DETECTION_BURST_LIMIT
                 .min(self.rate_limit_tokens.saturating_add(u32::try_from(earned).unwrap_or(u32::MAX)));
             self.tokens_refilled_at = now;
         }
@@ -183,7 +183,7 @@ impl PauseDetector {
         let answered = [
             beat.ack.and_then(|e| own_stamp(e.instance_id, e.sent_at)),
             beat.leader_contact_deadline.and_then(|c| own_stamp(c.instance_id, c.receiver_heartbeat_sent_at)),
-            beat.other_timeline_ack.and_then(|m| own_stamp(m.instance_id, m.sent_at)),
+            beat.diverged_log_heartbeat_ack.and_then(|m| own_stamp(m.instance_id, m.sent_at)),
         ];
         let node = beat.from.node();
         if self.peer_clocks.len() >= MAX_PEERS && !self.peer_clocks.contains_key(&node) {
@@ -194,12 +194,14 @@ impl PauseDetector {
             // Track the clock offset per peer process, because a new process may follow a reboot
             // and use a different clock. The rate limit remains shared by all processes of the
             // peer.
-            let known =
-                clock.former_process_offsets.iter().position(|(instance, _)| *instance == beat.instance_id);
-            let max_offset = known.and_then(|at| clock.former_process_offsets.remove(at).1);
-            clock.former_process_offsets.push((clock.instance_id, clock.max_offset));
-            if clock.former_process_offsets.len() > MAX_FORMER_PROCESSES {
-                clock.former_process_offsets.remove(0);
+            let known = clock
+                .previous_process_clock_offsets
+                .iter()
+                .position(|(instance, _)| *instance == beat.instance_id);
+            let max_offset = known.and_then(|at| clock.previous_process_clock_offsets.remove(at).1);
+            clock.previous_process_clock_offsets.push((clock.instance_id, clock.max_offset));
+            if clock.previous_process_clock_offsets.len() > MAX_REMEMBERED_PEER_CLOCK_OFFSETS {
+                clock.previous_process_clock_offsets.remove(0);
             }
             (clock.instance_id, clock.max_offset) = (beat.instance_id, max_offset);
             clock.offset_before_pause = None;
@@ -238,7 +240,7 @@ impl PauseDetector {
         // clock offsets must be measured again.
         for clock in self.peer_clocks.values_mut() {
             (clock.max_offset, clock.offset_before_pause) = (None, None);
-            clock.former_process_offsets.clear();
+            clock.previous_process_clock_offsets.clear();
         }
         self.detected_at = Some(now);
         self.detected_pause_count += 1;

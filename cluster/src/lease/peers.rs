@@ -19,7 +19,7 @@ use crate::time::Instant;
 
 /// The number of exited processes to remember per peer, so that their late heartbeats are ignored.
 /// A supervisor cannot restart the daemon more often than this while one datagram is in transit.
-const MAX_DEAD_PROCESSES: usize = 8;
+const MAX_REMEMBERED_EXITED_PROCESSES: usize = 8;
 /// How long a peer must send heartbeats without receiving any before a warning is raised.
 const ONE_WAY_HEARTBEAT_WARNING_DELAY: Duration = Duration::from_secs(3);
 
@@ -81,7 +81,7 @@ pub(super) struct Peer {
     pub(super) reply_due: bool,
     /// The leader contact deadline that this node last sent to the peer, on the local clock. Only a
     /// leader uses this field.
-    pub(super) sent_contact_deadline: Instant,
+    pub(super) last_sent_leader_contact_deadline: Instant,
     /// Whether the peer's heartbeats have resumed after an interruption. The peer may have
     /// announced VIPs in the meantime. The flag is cleared once the owner has announced those VIPs
     /// again.
@@ -90,7 +90,7 @@ pub(super) struct Peer {
     /// continues after that backend.
     pub(super) last_sent_check_result_backend: BackendId,
     /// The IDs of the peer's processes that are known to have exited, oldest first.
-    dead_instances: VecDeque<u64>,
+    exited_process_ids: VecDeque<u64>,
 }
 
 /// The newest heartbeat of a peer and its arrival time.
@@ -122,10 +122,10 @@ impl Peer {
             ack_to_send: None,
             heartbeat_due: false,
             reply_due: false,
-            sent_contact_deadline: Instant::default(),
+            last_sent_leader_contact_deadline: Instant::default(),
             resumed_after_heartbeat_gap: false,
             last_sent_check_result_backend: BackendId(0),
-            dead_instances: VecDeque::new(),
+            exited_process_ids: VecDeque::new(),
         }
     }
 
@@ -170,7 +170,7 @@ impl Peer {
         now: Instant,
         unreachable_after: Duration,
     ) -> bool {
-        if self.dead_instances.contains(&beat.instance_id) {
+        if self.exited_process_ids.contains(&beat.instance_id) {
             return false;
         }
         let dead = self.is_dead();
@@ -212,19 +212,21 @@ impl Peer {
 
     /// Records that process `instance` has exited. Returns `false` if this was already known.
     pub(super) fn mark_dead(&mut self, instance: u64) -> bool {
-        if self.dead_instances.contains(&instance) {
+        if self.exited_process_ids.contains(&instance) {
             return false;
         }
-        if self.dead_instances.len() >= MAX_DEAD_PROCESSES {
-            self.dead_instances.pop_front();
+        if self.exited_process_ids.len() >= MAX_REMEMBERED_EXITED_PROCESSES {
+            self.exited_process_ids.pop_front();
         }
-        self.dead_instances.push_back(instance);
+        self.exited_process_ids.push_back(instance);
         true
     }
 
     /// Returns whether the process that sent the newest heartbeat has exited.
     pub(super) fn is_dead(&self) -> bool {
-        self.last_heartbeat.as_ref().is_some_and(|h| self.dead_instances.contains(&h.heartbeat.instance_id))
+        self.last_heartbeat
+            .as_ref()
+            .is_some_and(|h| self.exited_process_ids.contains(&h.heartbeat.instance_id))
     }
 
     /// Converts the deadline `end` from the local clock to the peer's clock. The callback
@@ -313,7 +315,7 @@ impl PeerTable {
 
     /// Returns whether the table has capacity for node `id`. If the table is full, this evicts an
     /// unreachable node that is neither a member nor configured.
-    pub(super) fn ensure_capacity_for(&mut self, id: NodeId, now: Instant) -> bool {
+    pub(super) fn ensure_capacity_for_peer(&mut self, id: NodeId, now: Instant) -> bool {
         if self.peers.contains_key(&id) || self.peers.len() < MAX_PEERS {
             return true;
         }
@@ -325,7 +327,7 @@ impl PeerTable {
     }
 
     /// Adds a node that receives heartbeats even while it is unreachable.
-    pub(super) fn add_permanent_peer(&mut self, id: NodeId, address: SocketAddr) {
+    pub(super) fn add_permanent_heartbeat_recipient(&mut self, id: NodeId, address: SocketAddr) {
         let peer = self.get_or_insert_peer(id, address);
         peer.is_permanent = true;
         peer.address = address;
@@ -339,7 +341,7 @@ impl PeerTable {
         now: Instant,
     ) {
         self.iter_mut().for_each(|p| p.is_permanent = false);
-        wanted.for_each(|(id, address)| self.add_permanent_peer(id, address));
+        wanted.for_each(|(id, address)| self.add_permanent_heartbeat_recipient(id, address));
         let unreachable_after = self.peer_unreachable_timeout;
         self.peers.retain(|_, p| p.is_permanent || p.is_alive(now, unreachable_after));
     }
@@ -403,7 +405,7 @@ impl PeerTable {
 
     /// Returns whether other balancers are alive and none of them has installed the forwarding
     /// tables for log index `index`.
-    pub(super) fn all_balancers_lag(&self, index: u64, now: Instant) -> bool {
+    pub(super) fn all_peers_have_outdated_tables(&self, index: u64, now: Instant) -> bool {
         let living = self.iter().filter(|p| p.is_alive(now, self.peer_unreachable_timeout));
         let beats = living.filter_map(|p| p.last_heartbeat.as_ref()).map(|received| &received.heartbeat);
         let mut balancers = beats.filter(|beat| beat.identity.role == Role::Balancer).peekable();
@@ -459,12 +461,12 @@ impl PeerTable {
         let one_way_peers = heard().filter(|(p, h)| {
             let steadily = p.is_alive(now, self.peer_unreachable_timeout)
                 && now.duration_since(h.alive_since) >= ONE_WAY_HEARTBEAT_WARNING_DELAY;
-            let receives_nothing = match h.heartbeat.last_known_receiver_identity {
+            let receives_nothing = match h.heartbeat.receiver_process_and_store_ids {
                 Some(known) => {
                     known.instance_id == own.instance_id
                         && now.duration_since(known.last_sent_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY
                 }
-                // The first Komainu release never sends `last_known_receiver_identity`. A missing
+                // The first Komainu release never sends `receiver_process_and_store_ids`. A missing
                 // value indicates a problem only if the peer runs a later release.
                 None => {
                     h.heartbeat.max_format_version > formats::FIRST_REPLICATION_FORMAT

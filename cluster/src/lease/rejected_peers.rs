@@ -56,7 +56,7 @@ pub(super) struct RejectedPeers {
 impl RejectedPeers {
     /// Returns whether a node's rejected heartbeats should be examined again to find out why they
     /// cannot be decrypted.
-    pub(super) fn needs_diagnosis(&self, node: NodeId, now: Instant) -> bool {
+    pub(super) fn should_diagnose_decrypt_failure(&self, node: NodeId, now: Instant) -> bool {
         self.decrypt_failures
             .get(&node)
             .is_none_or(|(_, at, _)| now.duration_since(*at) >= DECRYPT_DIAGNOSIS_INTERVAL)
@@ -75,7 +75,7 @@ impl RejectedPeers {
 
     /// Records that a node belongs to another cluster. `is_serving` is true if it leads or owns a
     /// group there.
-    pub(super) fn record_other_cluster(&mut self, from: RaftId, is_serving: bool, now: Instant) {
+    pub(super) fn record_cluster_id_mismatch(&mut self, from: RaftId, is_serving: bool, now: Instant) {
         let node = from.node();
         if self.in_other_cluster.len() < MAX_PEERS || self.in_other_cluster.contains_key(&node) {
             self.in_other_cluster.insert(node, (from, is_serving));
@@ -84,7 +84,7 @@ impl RejectedPeers {
     }
 
     /// Records that a node belongs to this cluster, or to no cluster yet.
-    pub(super) fn clear_other_cluster(&mut self, node: NodeId) {
+    pub(super) fn clear_cluster_id_mismatch(&mut self, node: NodeId) {
         self.in_other_cluster.remove(&node);
     }
 
@@ -124,7 +124,7 @@ impl RejectedPeers {
         let timing_warnings =
             self.timing_mismatches.iter().filter(|(id, _)| is_recent(id)).map(|(id, (name, theirs))| {
                 let differ: Vec<String> = timing
-                    .differing_settings(theirs)
+                    .mismatched_timing_settings(theirs)
                     .into_iter()
                     .map(|(field, here, there)| format!("{field} is {here} here and {there} there"))
                     .collect();
@@ -169,7 +169,7 @@ mod tests {
         let (timing, foreign) = (Timing::default(), RaftId::new(NodeId(2), 1));
         let count_warnings =
             |s: &RejectedPeers, at| s.warnings(LOCAL_NODE, &timing, LocalClusterStatus::HasLeader, at).len();
-        s.record_other_cluster(foreign, false, Instant(0));
+        s.record_cluster_id_mismatch(foreign, false, Instant(0));
         assert!(
             s.must_ignore_raft_messages(foreign, true)
                 && !s.must_ignore_raft_messages(RaftId::new(NodeId(2), 2), true),
@@ -183,7 +183,7 @@ mod tests {
             ),
             (1, 0)
         );
-        s.clear_other_cluster(NodeId(2));
+        s.clear_cluster_id_mismatch(NodeId(2));
         assert!(!s.must_ignore_raft_messages(foreign, true));
         let other = Timing { heartbeat_interval: timing.heartbeat_interval * 2, ..timing };
         s.record_timing_mismatch(NodeId(3), "n3", other, Instant(5));
@@ -204,13 +204,13 @@ mod tests {
         let here = |s: &RejectedPeers, standing| {
             s.warnings(LOCAL_NODE, &Timing::default(), standing, Instant(0))[0].code() != "foreign_cluster"
         };
-        s.record_other_cluster(RaftId::new(NodeId(2), 1), true, Instant(0));
+        s.record_cluster_id_mismatch(RaftId::new(NodeId(2), 1), true, Instant(0));
         assert!(
             here(&s, LocalClusterStatus::NoLeader)
                 && here(&s, LocalClusterStatus::OnlyVoter)
                 && !here(&s, LocalClusterStatus::HasLeader)
         );
-        s.record_other_cluster(RaftId::new(NodeId(2), 1), false, Instant(0));
+        s.record_cluster_id_mismatch(RaftId::new(NodeId(2), 1), false, Instant(0));
         assert!(
             here(&s, LocalClusterStatus::NoLeader) && !here(&s, LocalClusterStatus::OnlyVoter),
             "an idle foreign cluster must not be preferred"

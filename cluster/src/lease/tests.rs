@@ -52,7 +52,7 @@ pub(super) fn test_node(n: u64) -> LeaseCore {
         timing: Timing::default(),
         process_instance_id: 100 + n,
         election_seed: 1,
-        raft_id_incarnation: 7,
+        raft_id_random_part: 7,
         two_node_partition_policy: crate::pair::PairPolicy::Safety,
     };
     let mut p = LeaseCore::new(&config, test_raft_id(n), 1, 3, 0, at_ms(0));
@@ -183,7 +183,7 @@ fn follower_heartbeat_does_not_block_voting() {
 fn heartbeats_of_terms_below_the_promised_term_are_neither_accepted_nor_acknowledged() {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
-    p.raise_min_term(4);
+    p.reject_leaders_below_term(4);
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(700)), at_ms(701));
     assert!(p.may_vote(at_ms(701)), "a rejected heartbeat must not renew the promise");
     let out = drain_outputs(&mut p);
@@ -292,7 +292,7 @@ fn a_grant_ends_before_the_leaders_lease_does() {
     assert_eq!(b.lease_grants, [OWNERSHIP_EPOCH_1]);
     let c = b.leader_contact_deadline.expect("expected a contact deadline");
     assert_eq!((c.instance_id, c.receiver_heartbeat_sent_at), (102, at_ms(302)));
-    assert_eq!(c.valid_for, Timing::default().shorten_for_drift(duration_ms(77)));
+    assert_eq!(c.valid_for, Timing::default().subtract_clock_drift_margin(duration_ms(77)));
     // The witness is granted no lease.
     p.handle_timeout(at_ms(310));
     let out = drain_outputs(&mut p);
@@ -393,7 +393,7 @@ fn grant_must_name_the_receiving_process_and_a_valid_timestamp() {
 fn grant_from_a_lower_term_is_ignored() {
     let mut p = test_node(2);
     assign_group(&mut p, 2, 1);
-    p.raise_min_term(5);
+    p.reject_leaders_below_term(5);
     let contact = Some(LeaderContactDeadline {
         instance_id: 102,
         receiver_heartbeat_sent_at: at_ms(300),
@@ -427,7 +427,8 @@ fn leader_that_steps_down_keeps_its_leases_until_they_expire() {
 /// receiving node's clock and speeds up the leader's.
 fn expected_grant_expiry(received: u64, left: u64) -> Instant {
     let timing = Timing::default();
-    at_ms(received).saturating_add(timing.lengthen_for_drift(timing.shorten_for_drift(duration_ms(left))))
+    at_ms(received)
+        .saturating_add(timing.add_clock_drift_margin(timing.subtract_clock_drift_margin(duration_ms(left))))
 }
 
 // Tests of the handover of a group to another owner.
@@ -439,7 +440,7 @@ fn revoked_group_is_free_after_release_or_grant_expiry() {
         assign_group(&mut p, 2, 1);
         receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
         drain_outputs(&mut p);
-        p.revoke_group(OWNERSHIP_EPOCH_1, at_ms(304));
+        p.revoke_group_lease(OWNERSHIP_EPOCH_1, at_ms(304));
         p
     };
     let mut p = granted();
@@ -467,7 +468,7 @@ fn release_by_another_process_does_not_free_the_group() {
     assign_group(&mut p, 2, 1);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     drain_outputs(&mut p);
-    p.revoke_group(OWNERSHIP_EPOCH_1, at_ms(304));
+    p.revoke_group_lease(OWNERSHIP_EPOCH_1, at_ms(304));
     let other = Heartbeat {
         instance_id: 999,
         released_groups: vec![OWNERSHIP_EPOCH_1],
@@ -536,7 +537,7 @@ fn group_of_the_leader_is_free_only_after_its_data_path_drops_the_lease() {
     assign_group(&mut p, 1, 1);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     drain_outputs(&mut p);
-    p.revoke_group(OWNERSHIP_EPOCH_1, at_ms(304));
+    p.revoke_group_lease(OWNERSHIP_EPOCH_1, at_ms(304));
     assert!(!p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(304)), "the data path still has the lease");
     assert!(matches!(p.poll_output(), Some(Output::WakeRaftThread | Output::SetLease { .. })));
     while !p.outbox.last_output_ends_lease {
@@ -558,16 +559,19 @@ fn leader_transfers_leadership_only_after_grants_to_other_nodes_expire() {
     assign_group(&mut p, 2, 1);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     drain_outputs(&mut p);
-    assert!(!p.commit_to_successor(NodeId(3), at_ms(304)), "node 2 holds a grant");
+    assert!(!p.finalize_leadership_transfer_target(NodeId(3), at_ms(304)), "node 2 holds a grant");
     p.suspend_grants_except(Some(NodeId(3)));
-    assert!(!p.commit_to_successor(NodeId(3), at_ms(380)), "the grant may still be valid on a slow clock");
-    assert!(p.commit_to_successor(NodeId(3), expected_grant_expiry(303, 77)));
+    assert!(
+        !p.finalize_leadership_transfer_target(NodeId(3), at_ms(380)),
+        "the grant may still be valid on a slow clock"
+    );
+    assert!(p.finalize_leadership_transfer_target(NodeId(3), expected_grant_expiry(303, 77)));
 
     let mut p = leader_node();
     assign_group(&mut p, 1, 1);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     drain_outputs(&mut p);
-    assert!(!p.commit_to_successor(NodeId(2), at_ms(304)), "the leader still owns a group");
+    assert!(!p.finalize_leadership_transfer_target(NodeId(2), at_ms(304)), "the leader still owns a group");
 }
 
 /// Regression test: a leadership transfer that outlasted the lease, or whose only datagram was
@@ -576,7 +580,7 @@ fn leader_transfers_leadership_only_after_grants_to_other_nodes_expire() {
 fn outgoing_leader_keeps_granting_leases_only_to_its_successor() {
     let mut p = leader_node();
     assign_group(&mut p, 2, 1);
-    assert!(p.commit_to_successor(NodeId(2), at_ms(304)));
+    assert!(p.finalize_leadership_transfer_target(NodeId(2), at_ms(304)));
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(306), 1, 4, at_ms(305)), at_ms(307));
     receive_heartbeat(&mut p, ack_heartbeat(3, at_ms(306), 1, 4, at_ms(305)), at_ms(307));
     assert_eq!(p.lease_expires_at(), at_ms(305).saturating_add(Timing::default().longest_safe_lease()));
@@ -726,8 +730,11 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
     drain_outputs(&mut p);
     assert!(p.holds_any_lease(at_ms(2)));
     let mut meet = |timeline, met, ms| {
-        let other =
-            Heartbeat { log_timeline_id: timeline, other_timeline_ack: met, ..heartbeat_from(2, at_ms(ms)) };
+        let other = Heartbeat {
+            log_timeline_id: timeline,
+            diverged_log_heartbeat_ack: met,
+            ..heartbeat_from(2, at_ms(ms))
+        };
         assert_eq!(
             p.handle_heartbeat(node_address(2), other, at_ms(ms + 1)),
             Err(HeartbeatIgnoreReason::OtherTimeline)
@@ -739,7 +746,7 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
     let (out, yields, holds) = meet(3, None, 10);
     assert!(out.contains(&Output::AnnounceVips { group: TEST_GROUP_ID }) && yields.is_none() && holds);
     assert_eq!(
-        heartbeat_sent_to(&out, 2).unwrap().other_timeline_ack.map(|e| (e.instance_id, e.sent_at)),
+        heartbeat_sent_to(&out, 2).unwrap().diverged_log_heartbeat_ack.map(|e| (e.instance_id, e.sent_at)),
         Some((102, at_ms(10)))
     );
     // A heartbeat with a higher timeline ID is not enough to end the leases, because it may be an
@@ -868,7 +875,7 @@ fn grants_to_a_dead_process_are_released_immediately() {
     );
     assert_eq!(p.last_grant_expiry_for(NodeId(2)), expected_grant_expiry(250, 79));
     p.handle_death_notice(death_notice_from(2, 999, Instant(0)), at_ms(260));
-    p.revoke_group(OWNERSHIP_EPOCH_1, at_ms(260));
+    p.revoke_group_lease(OWNERSHIP_EPOCH_1, at_ms(260));
     assert!(
         !p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(260)),
         "the death of another process must not free the group"
@@ -938,12 +945,12 @@ fn death_notice_is_published_before_the_first_heartbeat() {
 /// Simulates node 2 for `seconds` as the group's owner, with node 1 as the leader. All nodes stay
 /// reachable, and the callback `each` runs every 20 ms.
 fn run_follower(seconds: u64, each: impl FnMut(&mut LeaseCore, Instant)) -> LeaseCore {
-    follower_with_leader_tables(9, seconds, each)
+    run_follower_with_leader_index(9, seconds, each)
 }
 
 /// Like [`run_follower`], with node 1 reporting that it has installed the forwarding tables for log
 /// index `installed`.
-fn follower_with_leader_tables(
+fn run_follower_with_leader_index(
     installed: u64,
     seconds: u64,
     mut each: impl FnMut(&mut LeaseCore, Instant),
@@ -1027,6 +1034,6 @@ fn lagging_owner_stays_eligible_if_the_other_balancers_lag_too() {
         p.record_raft_progress(now);
         p.record_async_task_progress(now);
     };
-    assert!(follower_with_leader_tables(5, 30, busy).self_health().is_eligible());
-    assert!(!follower_with_leader_tables(9, 30, busy).self_health().is_eligible());
+    assert!(run_follower_with_leader_index(5, 30, busy).self_health().is_eligible());
+    assert!(!run_follower_with_leader_index(9, 30, busy).self_health().is_eligible());
 }

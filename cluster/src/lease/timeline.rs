@@ -22,9 +22,9 @@ use crate::time::Instant;
 #[derive(Debug, Default)]
 pub(super) struct LogTimelineTracker {
     /// The ID of the log history (timeline) that this node's store belongs to.
-    pub(super) own_timeline: u64,
+    pub(super) own_log_history_id: u64,
     /// The newest heartbeat of each node that is on another timeline.
-    other_timeline_heartbeats: BTreeMap<NodeId, OtherTimelineHeartbeat>,
+    diverged_peer_heartbeats: BTreeMap<NodeId, DivergedPeerHeartbeat>,
     /// The node whose Raft log will replace this node's diverged log, and the ID of its log
     /// history.
     winning_node_and_timeline: Option<(NodeId, u64)>,
@@ -32,7 +32,7 @@ pub(super) struct LogTimelineTracker {
 
 /// The newest heartbeat from a node whose log history (timeline) has diverged from this node's.
 #[derive(Clone, Copy, Debug)]
-struct OtherTimelineHeartbeat {
+struct DivergedPeerHeartbeat {
     timeline: u64,
     ack: HeartbeatAck,
     received_at: Instant,
@@ -41,7 +41,7 @@ struct OtherTimelineHeartbeat {
 /// How this node reacts to a heartbeat from a node whose log history (timeline) has diverged from
 /// its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TimelineReaction {
+pub(super) enum DivergedLogAction {
     /// This node starts to abandon its log history in favour of the sender's.
     StartYielding,
     /// The sender's Raft log takes precedence over this node's diverged log, but no action is
@@ -59,13 +59,13 @@ impl LogTimelineTracker {
     /// Returns an acknowledgement of the newest heartbeat from `node`, if that node's Raft log has
     /// diverged from this node's.
     pub(super) fn heartbeat_ack_for(&self, node: NodeId) -> Option<HeartbeatAck> {
-        self.other_timeline_heartbeats.get(&node).map(|m| m.ack)
+        self.diverged_peer_heartbeats.get(&node).map(|m| m.ack)
     }
 
     /// Returns when the newest heartbeat of `node` arrived, if that node's Raft log has diverged
     /// from this node's.
     pub(super) fn last_heard_at(&self, node: NodeId) -> Option<Instant> {
-        self.other_timeline_heartbeats.get(&node).map(|m| m.received_at)
+        self.diverged_peer_heartbeats.get(&node).map(|m| m.received_at)
     }
 
     /// Returns the node whose log history (timeline) replaces this node's, and the ID of that
@@ -76,7 +76,7 @@ impl LogTimelineTracker {
 
     /// Records that this node will replace its Raft store with a copy from `node`. Returns `false`
     /// if this node had already begun to replace its store.
-    pub(super) fn start_adopting_peer_timeline(&mut self, node: NodeId, timeline: u64) -> bool {
+    pub(super) fn start_adopting_peer_log(&mut self, node: NodeId, timeline: u64) -> bool {
         let begins = self.winning_node_and_timeline.is_none();
         self.winning_node_and_timeline.get_or_insert((node, timeline));
         begins
@@ -90,37 +90,35 @@ impl LogTimelineTracker {
         beat: &Heartbeat,
         echoes_this_process: bool,
         now: Instant,
-    ) -> Option<TimelineReaction> {
+    ) -> Option<DivergedLogAction> {
         let node = beat.from.node();
-        let before = self.other_timeline_heartbeats.get(&node).copied();
+        let before = self.diverged_peer_heartbeats.get(&node).copied();
         if before.is_some_and(|m| m.ack.instance_id == beat.instance_id && beat.sent_at <= m.ack.sent_at) {
             return None;
         }
         let echo = HeartbeatAck { instance_id: beat.instance_id, sent_at: beat.sent_at, term: beat.term };
-        if self.other_timeline_heartbeats.len() >= MAX_PEERS && before.is_none() {
-            self.other_timeline_heartbeats.pop_first();
+        if self.diverged_peer_heartbeats.len() >= MAX_PEERS && before.is_none() {
+            self.diverged_peer_heartbeats.pop_first();
         }
-        self.other_timeline_heartbeats.insert(
+        self.diverged_peer_heartbeats.insert(
             node,
-            OtherTimelineHeartbeat { timeline: beat.log_timeline_id, ack: echo, received_at: now },
+            DivergedPeerHeartbeat { timeline: beat.log_timeline_id, ack: echo, received_at: now },
         );
         let is_new = before
             .is_none_or(|m| m.timeline != beat.log_timeline_id || m.ack.instance_id != beat.instance_id);
-        Some(match (beat.log_timeline_id > self.own_timeline, is_new) {
-            (true, _)
-                if echoes_this_process && self.start_adopting_peer_timeline(node, beat.log_timeline_id) =>
-            {
-                TimelineReaction::StartYielding
+        Some(match (beat.log_timeline_id > self.own_log_history_id, is_new) {
+            (true, _) if echoes_this_process && self.start_adopting_peer_log(node, beat.log_timeline_id) => {
+                DivergedLogAction::StartYielding
             }
-            (true, _) => TimelineReaction::HigherTimelineSeen,
-            (false, true) => TimelineReaction::ReannounceVips,
-            (false, false) => TimelineReaction::ReplyOnly,
+            (true, _) => DivergedLogAction::HigherTimelineSeen,
+            (false, true) => DivergedLogAction::ReannounceVips,
+            (false, false) => DivergedLogAction::ReplyOnly,
         })
     }
 
     /// Records that `node` has the same log history (timeline) as this node. Returns whether the
     /// two had diverged before.
-    pub(super) fn mark_same_timeline(&mut self, node: NodeId) -> bool {
-        self.other_timeline_heartbeats.remove(&node).is_some()
+    pub(super) fn clear_peer_log_divergence(&mut self, node: NodeId) -> bool {
+        self.diverged_peer_heartbeats.remove(&node).is_some()
     }
 }

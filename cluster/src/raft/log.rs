@@ -43,7 +43,7 @@ impl Log {
     }
 
     /// Builds the log from the contents of the store.
-    pub fn from_restored(restored: &RestoredStore) -> Log {
+    pub fn from_restored_store(restored: &RestoredStore) -> Log {
         let meta = restored.snapshot.get_metadata();
         let mut log = Log {
             hard_state: restored.hard_state.clone(),
@@ -306,7 +306,7 @@ mod tests {
             entries: (1..=5).map(|i| test_entry(i, 1)).collect(),
             store_write_count: 0,
         };
-        let log = Log::from_restored(&restored);
+        let log = Log::from_restored_store(&restored);
         assert_eq!((log.first_index().unwrap(), log.last_entry_index()), (4, 5));
         assert_eq!(log.initial_state().unwrap().hard_state.commit, 3);
     }

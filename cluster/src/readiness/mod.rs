@@ -98,7 +98,7 @@ impl GroupReadiness {
     }
 
     /// Returns the readiness conditions that make this node clearly less ready than `better`.
-    pub fn signals_worse_than(&self, better: &GroupReadiness) -> ReadinessSignals {
+    pub fn readiness_checks_worse_than(&self, better: &GroupReadiness) -> ReadinessSignals {
         let own = self.failing_signals.without(better.unready_signals);
         if own.is_empty() { self.failing_signals } else { own }
     }
@@ -106,7 +106,7 @@ impl GroupReadiness {
     /// Returns how long the node `better` must be clearly more ready than this node before this
     /// node loses the group.
     pub fn failover_delay(&self, better: &GroupReadiness) -> Duration {
-        match self.signals_worse_than(better).contains(ReadinessSignal::Track) {
+        match self.readiness_checks_worse_than(better).contains(ReadinessSignal::Track) {
             true => TRACKED_CHECK_FAILOVER_DELAY,
             false => READINESS_FAILOVER_DELAY,
         }
@@ -181,8 +181,14 @@ mod tests {
         );
         let better = GroupReadiness { unready_signals: shared, ..readiness_with_counts(1, 1) };
         let worse = GroupReadiness { failing_signals: both, ..readiness_with_counts(2, 2) };
-        assert_eq!(worse.signals_worse_than(&better).iter().collect::<Vec<_>>(), [ReadinessSignal::Proxy]);
-        assert_eq!(GroupReadiness { failing_signals: shared, ..worse }.signals_worse_than(&better), shared);
+        assert_eq!(
+            worse.readiness_checks_worse_than(&better).iter().collect::<Vec<_>>(),
+            [ReadinessSignal::Proxy]
+        );
+        assert_eq!(
+            GroupReadiness { failing_signals: shared, ..worse }.readiness_checks_worse_than(&better),
+            shared
+        );
     }
 
     #[test]

@@ -12,7 +12,7 @@
 //! which grows with each further loss. This limits the moves that an intermittent fault causes. It
 //! also covers signals that only an owner can measure, because a standby knows nothing about them
 //! except how its last attempt ended. Such a failed trial outlasts the backoff: it stays on record
-//! until the node has served the group for [`TRIAL_TIME`] without the fault.
+//! until the node has served the group for [`FAULT_FREE_PROBATION_TIME`] without the fault.
 //!
 //! [`ReadinessSignal::Track`] has no recovery time, because `rise` and `fall` are its hysteresis. Its
 //! backoff is the same as that of the other signals.
@@ -32,10 +32,11 @@ const INITIAL_AND_MAX_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), 
 /// The initial and the maximum backoff after a node has lost a VIP group through a fault that only
 /// an owner can detect. The backoff is longer than for other faults, because each failed takeover
 /// may interrupt the service.
-const OWNER_ONLY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+const OWNER_DETECTED_FAULT_BACKOFF_RANGE: (Duration, Duration) =
+    (Duration::from_secs(60), Duration::from_secs(3600));
 /// How long a node must serve a group without a fault before its earlier failure as the owner is
 /// forgotten. This covers at least two queries to the routing daemon.
-const TRIAL_TIME: Duration = Duration::from_secs(6);
+const FAULT_FREE_PROBATION_TIME: Duration = Duration::from_secs(6);
 /// Each time that a node loses a group again, the time for which it counts as unready (its backoff)
 /// is multiplied by this factor.
 const BACKOFF_FACTOR: u32 = 4;
@@ -176,7 +177,7 @@ impl GroupReadinessTracker {
     /// Lets this node try to serve the group again after `signal` failed, because the fault may
     /// have been repaired. This ends the signal's current backoff, but the next backoff is still
     /// longer if the signal fails again.
-    pub fn allow_trial(&mut self, signal: ReadinessSignal, now: Instant) {
+    pub fn end_backoff_for_retry(&mut self, signal: ReadinessSignal, now: Instant) {
         let history = self.history_by_signal.get_mut(&signal).filter(|history| history.has_failed_trial);
         if let Some(backoff) = history.and_then(|history| history.backoff.as_mut()) {
             backoff.until = backoff.until.min(now);
@@ -199,7 +200,7 @@ impl ReadinessSignalHistory {
     ) -> (u32, u32) {
         let works = is_serving && measured.failing_services + measured.uncertain_services == 0;
         self.working_since = works.then(|| self.working_since.unwrap_or(now));
-        if self.working_since.is_some_and(|since| now.duration_since(since) >= TRIAL_TIME) {
+        if self.working_since.is_some_and(|since| now.duration_since(since) >= FAULT_FREE_PROBATION_TIME) {
             self.has_failed_trial = false;
         }
         let ongoing =
@@ -234,8 +235,11 @@ impl ReadinessSignalHistory {
     fn start_backoff(&mut self, now: Instant) {
         let Some(failure) = self.recent_failure(now) else { return };
         self.has_failed_trial |= failure.visible_only_to_owner;
-        let (first, longest) =
-            if failure.visible_only_to_owner { OWNER_ONLY_BACKOFF_RANGE } else { INITIAL_AND_MAX_BACKOFF };
+        let (first, longest) = if failure.visible_only_to_owner {
+            OWNER_DETECTED_FAULT_BACKOFF_RANGE
+        } else {
+            INITIAL_AND_MAX_BACKOFF
+        };
         let previous = self.backoff.filter(|b| now.duration_since(b.until) < OWNERSHIP_LOSS_HISTORY_TTL);
         let length = previous.map_or(first, |b| (b.duration * BACKOFF_FACTOR).clamp(first, longest));
         self.backoff = Some(Backoff {
@@ -377,7 +381,7 @@ mod tests {
         assert!(tracker.update_readiness(ServingRole::Standby, &[], at(1)).has_failed_trial);
         assert_eq!(tracker.failed_trial(at(11)), Some((signals, Duration::from_secs(50))));
 
-        tracker.allow_trial(signal, at(11));
+        tracker.end_backoff_for_retry(signal, at(11));
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 11), (0, 0));
         assert!(tracker.update_readiness(ServingRole::Standby, &[], at(9000)).has_failed_trial);
         assert_eq!(tracker.failed_trial(at(9000)), Some((signals, Duration::ZERO)));

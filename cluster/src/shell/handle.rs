@@ -323,7 +323,7 @@ impl ClusterHandle {
         loop {
             let attempt = async {
                 match leader {
-                    None => self.request_locally(request.clone()).await,
+                    None => self.submit_to_local_raft(request.clone()).await,
                     Some(node) => self.operations.forward_request(node, request.clone()).await,
                 }
             };
@@ -397,7 +397,7 @@ impl ClusterHandle {
         matches!(tokio::time::timeout_at(deadline, gone).await, Ok(Ok(_)))
     }
 
-    async fn request_locally(&self, request: Request) -> Result<CommandOutcome, RequestError> {
+    async fn submit_to_local_raft(&self, request: Request) -> Result<CommandOutcome, RequestError> {
         let (answer, result) = oneshot::channel();
         self.operations.submit_local_request(request, answer);
         result.await.unwrap_or(Err(RequestError::OutcomeUnknown))

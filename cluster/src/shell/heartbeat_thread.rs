@@ -253,7 +253,7 @@ impl HeartbeatThread {
             return;
         }
         let Some(node) =
-            lock_or_panic(&self.lease_core).peer_for_decrypt_diagnosis(source, clock::monotonic_now())
+            lock_or_panic(&self.lease_core).peer_to_diagnose_decrypt_failure(source, clock::monotonic_now())
         else {
             return;
         };

@@ -65,7 +65,7 @@ impl Peer for PeerService {
     ) -> Result<Response<MessagesResponse>, Status> {
         let authenticated = request.extensions().get::<AuthenticatedFlag>().cloned();
         let mut stream = request.into_inner();
-        let mut order = ChunkSequence::default();
+        let mut order = RaftChunkOrderChecker::default();
         let mut bytes = Vec::new();
         let mut closing = self.shutdown_signal.clone();
         loop {
@@ -142,9 +142,9 @@ impl Peer for PeerService {
 /// Large Raft messages are split into encrypted chunks on the gRPC stream. This type verifies that
 /// all chunks come from one encryption session and that none is missing.
 #[derive(Default)]
-struct ChunkSequence(Option<(SessionId, u64)>);
+struct RaftChunkOrderChecker(Option<(SessionId, u64)>);
 
-impl ChunkSequence {
+impl RaftChunkOrderChecker {
     fn is_first(&self) -> bool {
         self.0.is_none()
     }

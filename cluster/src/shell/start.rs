@@ -117,7 +117,7 @@ fn start_with_store_and_sockets(
         timing: settings.timing,
         process_instance_id: random_u64()?,
         election_seed: random_u64()?,
-        raft_id_incarnation: random_u64()?,
+        raft_id_random_part: random_u64()?,
         two_node_partition_policy: settings.pair_settings.peer_loss_policy,
     };
     let restored = store.load()?;

@@ -62,7 +62,7 @@ impl ClusterView {
     ) -> Option<ReadinessSignals> {
         let is_eligible = self.live_member(other)?.health.as_ref()?.is_eligible();
         let (own, other) = (self.readiness(node, group)?, self.readiness(other, group)?);
-        (is_eligible && other.is_clearly_better_than(&own)).then(|| own.signals_worse_than(&other))
+        (is_eligible && other.is_clearly_better_than(&own)).then(|| own.readiness_checks_worse_than(&other))
     }
 
     fn live_member(&self, node: NodeId) -> Option<&MemberView> {

@@ -31,7 +31,7 @@ pub struct InvariantChecker {
     /// The revision and author of every acknowledged change.
     acknowledged_changes: Vec<(u64, String)>,
     /// The authors of the changes that a node saved to disk before it discarded its log history.
-    orphaned_change_authors: BTreeSet<String>,
+    discarded_config_change_authors: BTreeSet<String>,
 }
 
 impl InvariantChecker {
@@ -130,8 +130,8 @@ impl InvariantChecker {
 
     /// Records that a node saved the configuration changes of these authors to a file before it
     /// discarded its Raft log.
-    pub fn record_orphaned_changes(&mut self, who: impl Iterator<Item = String>) {
-        self.orphaned_change_authors.extend(who);
+    pub fn record_discarded_config_changes(&mut self, who: impl Iterator<Item = String>) {
+        self.discarded_config_change_authors.extend(who);
     }
 
     /// Returns the number of acknowledged changes.
@@ -147,7 +147,7 @@ impl InvariantChecker {
         for (revision, who) in self.acknowledged_changes.iter().filter(|(revision, _)| *revision >= first) {
             match state.revision(*revision) {
                 Some(r) if r.who == *who => {}
-                _ if self.orphaned_change_authors.contains(who) => {}
+                _ if self.discarded_config_change_authors.contains(who) => {}
                 found => {
                     return Err(format!(
                         "revision {revision} was acknowledged to {who}, but its author in the state is {:?}",

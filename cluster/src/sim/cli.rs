@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::conditions::SimConditions;
 use super::faults::{self, Violation, ViolationKind};
-use super::plan::{FIRST_PAIR_SEED, FaultPlan};
+use super::plan::{FIRST_TWO_NODE_SEED, FaultPlan};
 use crate::rules::SafetyRule;
 
 const USAGE: &str =
@@ -41,7 +41,7 @@ const MAX_FAILURE_TRANSCRIPTS: usize = 5;
 /// Maximum number of runs spent on shrinking one failure.
 const MAX_SHRINK_RUNS: usize = 300;
 /// The default number of ordinary simulation runs for each additional run of a two-node cluster.
-const RUNS_PER_TWO_NODE_RUN: u64 = 4;
+const CLUSTER_RUNS_PER_PAIR_RUN: u64 = 4;
 /// The maximum number of seeds in a mutation test. The test disables one safety rule, and one of
 /// these seeds must then violate an invariant.
 const MAX_SEEDS_PER_MUTATION: u64 = 20_000;
@@ -124,10 +124,10 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
             _ => return Err(format!("unknown option {flag}")),
         }
     }
-    o.pair_run_count = pairs.unwrap_or(o.seed_count / RUNS_PER_TWO_NODE_RUN);
+    o.pair_run_count = pairs.unwrap_or(o.seed_count / CLUSTER_RUNS_PER_PAIR_RUN);
     let end = o.first_seed.checked_add(o.seed_count).ok_or("the sum of --first and --seeds is too large")?;
     // If the requested seeds already simulate two-node clusters, do not add further two-node runs.
-    o.pair_run_count = if end > FIRST_PAIR_SEED { 0 } else { o.pair_run_count };
+    o.pair_run_count = if end > FIRST_TWO_NODE_SEED { 0 } else { o.pair_run_count };
     Ok(o)
 }
 
@@ -184,7 +184,7 @@ fn run_seeds(o: &Options) -> (u64, Option<ViolationKind>) {
         true
     };
     for_each_seed(o.first_seed..o.first_seed + o.seed_count, o.thread_count, run_seed);
-    let pairs = FIRST_PAIR_SEED.saturating_add(o.first_seed);
+    let pairs = FIRST_TWO_NODE_SEED.saturating_add(o.first_seed);
     for_each_seed(pairs..pairs + o.pair_run_count, o.thread_count, run_seed);
     (failed.into_inner(), worst.into_inner().expect("no panic"))
 }
@@ -324,7 +324,7 @@ mod tests {
     /// Most runs skip the encoding of heartbeats to save time. This must not change their results.
     #[test]
     fn heartbeat_encoding_does_not_change_a_run() {
-        for seed in (1..=40).chain(FIRST_PAIR_SEED..FIRST_PAIR_SEED + 20) {
+        for seed in (1..=40).chain(FIRST_TWO_NODE_SEED..FIRST_TWO_NODE_SEED + 20) {
             let outcome = |as_bytes| {
                 let plan = FaultPlan::generate(seed);
                 let mut w = faults::build_world(&plan, true);

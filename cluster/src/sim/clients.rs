@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role, ServiceId};
 
 use super::event::{Event, IncomingMessage};
-use super::flow_sync::{FlowDatagram, GlobalFlowRecord, flows_of_group, group_of_service};
+use super::flow_sync::{FlowDatagram, SimulatedClientFlows, flows_of_group, group_of_service};
 use super::machine::Machine;
 use super::random::Random;
 use super::time::{MS, SimTime};
@@ -74,8 +74,8 @@ impl Machine {
         let active: BTreeSet<GroupId> =
             state.groups.iter().filter(|g| g.config.all_active).map(|g| g.id).collect();
         flow_sync.flow_exchange.set_all_active_groups(active.iter().copied());
-        if flow_sync.peer_list_log_index != Some(state.index) {
-            flow_sync.peer_list_log_index = Some(state.index);
+        if flow_sync.sync_peers_updated_at_index != Some(state.index) {
+            flow_sync.sync_peers_updated_at_index = Some(state.index);
             let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer);
             flow_sync.flow_exchange.set_peers(balancers.map(|m| m.node.id).collect::<Vec<_>>(), now);
         }
@@ -153,7 +153,7 @@ impl Machine {
 impl World {
     /// Starts generating client flows.
     pub fn start_client_flows(&mut self, seed: u64) {
-        self.client_flows = Some(GlobalFlowRecord {
+        self.client_flows = Some(SimulatedClientFlows {
             random: Random(seed),
             created_flow_count: 0,
             clients_active: true,
@@ -179,8 +179,8 @@ impl World {
         let t = self.now;
         let Some(flows) = self.client_flows.as_mut().filter(|f| f.clients_active) else { return Ok(()) };
         let at = t + flows.random.between(MS, MAX_CLIENT_ACTION_INTERVAL);
-        let nth = flows.random.below(self.last_announcer_by_group.len().max(1) as u64) as usize;
-        let mut place = self.last_announcer_by_group.iter().nth(nth).map(|(group, node)| (*group, *node));
+        let nth = flows.random.below(self.last_vip_announcer_by_group.len().max(1) as u64) as usize;
+        let mut place = self.last_vip_announcer_by_group.iter().nth(nth).map(|(group, node)| (*group, *node));
         let active = place.is_some_and(|(group, node)| self.active_active_groups(node).contains(&group));
         let Some(flows) = &mut self.client_flows else { return Ok(()) };
         if let Some((group, node)) = place.as_mut().filter(|_| active) {
@@ -241,7 +241,7 @@ impl World {
     }
 
     /// Delivers a flow synchronisation datagram to a node.
-    pub(super) fn deliver_flows(&mut self, node: u64, sealed: FlowDatagram) {
+    pub(super) fn deliver_flow_sync_datagram(&mut self, node: u64, sealed: FlowDatagram) {
         let t = self.now;
         let machine = self.machine(node);
         let (id, now) = (machine.identity.id, machine.clock_at_sim_time(t));

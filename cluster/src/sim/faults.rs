@@ -26,10 +26,10 @@ const MAX_PAIR_RECOVERY_TIME: SimTime = 12_000 * MS;
 const MAX_FLOW_SYNC_TIME: SimTime = 6_000 * MS;
 /// Only one simulation run in this many encodes its heartbeats to bytes. The other runs pass them
 /// as structs, and a test verifies that the result is the same.
-const RUNS_PER_HEARTBEAT_ENCODING_RUN: u64 = 8;
+const ENCODE_HEARTBEATS_EVERY_N_RUNS: u64 = 8;
 /// One simulation run in this many ends with a fault that the cluster can detect only by comparing
 /// the balancers' readiness.
-const RUNS_PER_READINESS_FAULT: u64 = 256;
+const READINESS_FAULT_EVERY_N_RUNS: u64 = 256;
 /// Maximum number of machines in a run, including the ones that join.
 const MAX_MACHINES: u64 = 7;
 
@@ -93,7 +93,7 @@ pub(super) fn build_world(plan: &FaultPlan, verbose: bool) -> World {
     let mut w = World::new(plan.world_seed, &plan.roles, plan.timing_profile.timing());
     w.verbose = verbose;
     w.first_group_is_active_active = plan.all_active;
-    w.encode_heartbeats = verbose || plan.seed.is_multiple_of(RUNS_PER_HEARTBEAT_ENCODING_RUN);
+    w.encode_heartbeats = verbose || plan.seed.is_multiple_of(ENCODE_HEARTBEATS_EVERY_N_RUNS);
     if let Some(policy) = plan.pair_policy {
         w.configure_pair(policy);
     }
@@ -144,8 +144,8 @@ pub(super) fn run_fault_plan_in_world(w: &mut World, plan: &FaultPlan) -> Result
     }
     stop_faults(w)?;
     check_recovery(w, plan)?;
-    if plan.seed.is_multiple_of(RUNS_PER_READINESS_FAULT)
-        && let Some(text) = BackendPaths::new(w).check_random_fault(w)?
+    if plan.seed.is_multiple_of(READINESS_FAULT_EVERY_N_RUNS)
+        && let Some(text) = BackendPaths::new(w).check_random_backend_path_fault(w)?
     {
         return Err(Violation { kind: ViolationKind::Readiness, text });
     }
@@ -252,7 +252,7 @@ fn perform_fault_plan_action(w: &mut World, plan: &FaultPlan, action: &Action) -
         }
         Action::ToggleEligibility { node } => {
             let was_eligible = w.machine(*node).is_eligible_to_own;
-            w.set_eligible(*node, !was_eligible)?;
+            w.set_node_ownership_eligibility(*node, !was_eligible)?;
         }
         Action::Switchover { to } => {
             if let Some(leader) = w.leader() {
@@ -386,7 +386,7 @@ fn stop_faults(w: &mut World) -> Result<(), String> {
     for id in ids {
         w.machine(id).fsync_duration_override = None;
         if !w.machine(id).is_eligible_to_own {
-            w.set_eligible(id, true)?;
+            w.set_node_ownership_eligibility(id, true)?;
         }
         if w.node_process(id).is_none() {
             w.start_node(id)?;
@@ -426,7 +426,7 @@ fn check_recovery(w: &mut World, plan: &FaultPlan) -> Result<(), Violation> {
             .map(|id| w.node_process(*id).map(|p| (p.raft_core.applied_state().index, p.raft_core.term())))
             .collect();
         for id in ids {
-            let progress = w.node_process(id).map(|p| p.raft_core.describe_progress());
+            let progress = w.node_process(id).map(|p| p.raft_core.describe_replication_progress());
             w.log(id, || format!("{progress:?}"));
         }
         return Err(liveness_violation(format!(

@@ -10,7 +10,7 @@ use super::time::SimTime;
 use crate::encryption::{MessageKind, SessionId};
 use crate::flowsync::model::SimFlowTable;
 use crate::flowsync::{
-    AckReport, DataDatagram, FlowExchange, FlowSyncKey, FlowSyncRecord, ack_report_associated_data,
+    AckReport, DataDatagram, FlowSyncKey, FlowSyncRecord, FlowSyncStateMachine, ack_report_associated_data,
     flow_datagram_associated_data,
 };
 use crate::ownership::GroupOwnership;
@@ -19,13 +19,13 @@ use crate::time::Instant;
 /// The flow synchronisation state of one process.
 #[derive(Debug)]
 pub struct FlowSyncState {
-    pub(super) flow_exchange: FlowExchange,
+    pub(super) flow_exchange: FlowSyncStateMachine,
     pub(super) session_id: SessionId,
     /// Number of datagrams sent so far.
     pub(super) sent_datagrams: u64,
     pub(super) next_flow_table_check_at: Instant,
     /// The log index of the cluster state from which the peer list was taken.
-    pub(super) peer_list_log_index: Option<u64>,
+    pub(super) sync_peers_updated_at_index: Option<u64>,
     pub(super) owned_groups: Vec<GroupOwnership>,
     /// For each peer, the session ID of the process that receives the flows.
     pub(super) peer_sessions: BTreeMap<NodeId, SessionId>,
@@ -45,7 +45,7 @@ pub struct FlowDatagram {
 
 /// The simulator's global record of all flows, against which the invariants are checked.
 #[derive(Debug)]
-pub struct GlobalFlowRecord {
+pub struct SimulatedClientFlows {
     pub(super) random: Random,
     pub(super) created_flow_count: u64,
     pub(super) clients_active: bool,
@@ -84,11 +84,11 @@ impl FlowSyncState {
         session[8..].copy_from_slice(&generation.to_be_bytes());
         let session = SessionId(session);
         FlowSyncState {
-            flow_exchange: FlowExchange::new(node, session),
+            flow_exchange: FlowSyncStateMachine::new(node, session),
             session_id: session,
             sent_datagrams: 0,
             next_flow_table_check_at: Instant(0),
-            peer_list_log_index: None,
+            sync_peers_updated_at_index: None,
             owned_groups: Vec::new(),
             peer_sessions: BTreeMap::new(),
             fully_synced_peers: Vec::new(),

@@ -45,7 +45,7 @@ impl World {
         machine.paused_until = t;
         machine.resume(t);
         machine.messages_while_frozen.clear();
-        self.config_clients.pending_requests.retain(|(n, _, _), _| *n != node);
+        self.simulated_admin_clients.pending_requests.retain(|(n, _, _), _| *n != node);
     }
 
     /// Like [`World::kill_node`], but the monitor process sends the death notice after the delay

@@ -261,7 +261,7 @@ impl Machine {
             timing: self.timing,
             process_instance_id: seed,
             election_seed: seed ^ 0x5555,
-            raft_id_incarnation: seed ^ 0xaaaa,
+            raft_id_random_part: seed ^ 0xaaaa,
             two_node_partition_policy: self.pair_policy,
         };
         let restored = disk.load().expect("memory can be read");

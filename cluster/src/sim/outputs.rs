@@ -67,7 +67,7 @@ impl World {
                     ));
                 }
                 self.log(node, || format!("announces group {}", group.0));
-                self.last_announcer_by_group.insert(group, node);
+                self.last_vip_announcer_by_group.insert(group, node);
                 Ok(())
             }
             lease::Output::SendHeartbeat { to, heartbeat: beat, .. } => {
@@ -146,7 +146,9 @@ impl World {
             }
             Output::RequestDone { ticket, result } => {
                 let generation = self.machine(node).process_generation;
-                if let Some(who) = self.config_clients.pending_requests.remove(&(node, generation, ticket)) {
+                if let Some(who) =
+                    self.simulated_admin_clients.pending_requests.remove(&(node, generation, ticket))
+                {
                     self.log(node, || match &result {
                         Ok(o) => {
                             format!("acknowledges {who} at index {} as revision {}", o.index, o.revision)

@@ -4,7 +4,7 @@ use komainu_proto::domain::Role;
 
 use super::conditions::SimConditions;
 use super::plan::{
-    Action, FaultPlan, FaultPlanStep, MAX_DRIFT_PPM, random_drift_ppm, random_exit_report_delay,
+    Action, FaultPlan, FaultPlanStep, MAX_DRIFT_PPM, random_drift_ppm, random_exit_notification_delay,
     random_nic_queue_len, seed_has_client_flows, seed_is_active_active,
 };
 use super::random::Random;
@@ -119,7 +119,7 @@ fn random_action(r: &mut Random, weights: &[u64], most_drift: i64) -> Option<Act
         // for existing seeds.
         FaultKind::Kill => Action::Kill {
             node,
-            notice_after: random_exit_report_delay(&mut Random(r.0 ^ 0x1234_5678)),
+            notice_after: random_exit_notification_delay(&mut Random(r.0 ^ 0x1234_5678)),
             restart_after: restart_after(r),
         },
         FaultKind::PowerOff => Action::PowerOff { node, restart_after: restart_after(r) },

@@ -217,7 +217,7 @@ impl World {
         let now = machine.now(t);
         let Some(p) = &mut machine.process else { return Ok(()) };
         p.raft_core.handle_orphaned_changes_saved(true, now);
-        self.invariant_checker.record_orphaned_changes(who.into_iter());
+        self.invariant_checker.record_discarded_config_changes(who.into_iter());
         self.process_node_outputs(node)
     }
 
@@ -251,7 +251,7 @@ mod tests {
     use std::sync::Mutex;
 
     use super::super::cli::for_each_seed;
-    use super::super::plan::FIRST_PAIR_SEED;
+    use super::super::plan::FIRST_TWO_NODE_SEED;
     use super::*;
     use crate::core::Request;
     use crate::timing::Timing;
@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn regression_seeds_pass() {
         for seed in REGRESSION_SEEDS {
-            super::super::run_seed(FIRST_PAIR_SEED + seed, false)
+            super::super::run_seed(FIRST_TWO_NODE_SEED + seed, false)
                 .1
                 .unwrap_or_else(|v| panic!("seed {seed}: {v}"));
         }
@@ -285,7 +285,7 @@ mod tests {
         let timelines = number("LINES").unwrap_or(60) as usize;
         let failed = Mutex::new(Vec::new());
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        for_each_seed(FIRST_PAIR_SEED + first..FIRST_PAIR_SEED + first + seeds, threads, |seed| {
+        for_each_seed(FIRST_TWO_NODE_SEED + first..FIRST_TWO_NODE_SEED + first + seeds, threads, |seed| {
             let run = |verbose| std::panic::catch_unwind(|| super::super::run_seed(seed, verbose));
             let result = run(false)
                 .map_or_else(|_| Err("a node panicked".to_owned()), |(_, r)| r.map_err(|v| v.to_string()));
@@ -295,7 +295,7 @@ mod tests {
             let mut failed = failed.lock().unwrap();
             failed.push(format!(
                 "seed {}: {what}\n{}",
-                seed - FIRST_PAIR_SEED,
+                seed - FIRST_TWO_NODE_SEED,
                 transcript[tail..].join("\n")
             ));
             failed.len() < 3
@@ -564,7 +564,7 @@ mod tests {
             let winner = (1..=2)
                 .max_by_key(|id| w.node_process(*id).unwrap().raft_core.applied_state().timeline)
                 .unwrap();
-            w.last_announcer_by_group.clear();
+            w.last_vip_announcer_by_group.clear();
             w.restore_links();
             let healed = w.now;
             w.run_for(1_000 * MS).unwrap();
@@ -574,7 +574,7 @@ mod tests {
                 w.service_network.longest_split_brain / MS
             );
             assert_eq!(w.group_owner(TEST_GROUP_ID), Some(winner), "{}", transcript_text(&w));
-            assert_eq!(w.last_announcer_by_group.get(&TEST_GROUP_ID), Some(&winner));
+            assert_eq!(w.last_vip_announcer_by_group.get(&TEST_GROUP_ID), Some(&winner));
             assert!(
                 w.run_until(healed + 6_000 * MS, is_pair_healthy).unwrap(),
                 "seed {seed}\n{}",

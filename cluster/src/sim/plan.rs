@@ -35,7 +35,7 @@ const FAULT_WEIGHTS: [(FaultKind, u64); 16] = [
 pub const MAX_DRIFT_PPM: i64 = 10_000;
 
 /// Seeds from this value on simulate a two-node cluster without a witness.
-pub const FIRST_PAIR_SEED: u64 = 1 << 40;
+pub const FIRST_TWO_NODE_SEED: u64 = 1 << 40;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -241,7 +241,7 @@ pub struct FaultPlan {
 impl FaultPlan {
     /// Generates the fault plan for a seed.
     pub fn generate(seed: u64) -> FaultPlan {
-        if seed >= FIRST_PAIR_SEED {
+        if seed >= FIRST_TWO_NODE_SEED {
             return FaultPlan::generate_for_pair(seed);
         }
         let mut random = Random(seed);
@@ -294,14 +294,14 @@ impl FaultPlan {
             t += after;
             if let Some(mut action) = plan.random_action(r, &weights, most_drift) {
                 if let Action::Kill { notice_after, .. } = &mut action {
-                    *notice_after = random_exit_report_delay(&mut monitors);
+                    *notice_after = random_exit_notification_delay(&mut monitors);
                 }
                 // For half of the seeds, add a step that kills the leader.
                 let death = if seed % 2 == 1 { leader_death_step(&mut monitors, &action) } else { None };
                 let voter_restart =
                     if seed % 4 == 2 { plan.voter_restart_step(&mut monitors, &action) } else { None };
                 let late_notice =
-                    if seed % 8 == 4 { maybe_drop_incoming_step(&mut monitors, &action) } else { None };
+                    if seed % 8 == 4 { random_message_drop_step(&mut monitors, &action) } else { None };
                 plan.steps.push(FaultPlanStep { delay: after, action });
                 plan.steps.extend(death);
                 plan.steps.extend(voter_restart);
@@ -411,7 +411,7 @@ fn leader_death_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
 
 /// Randomly adds a step that drops a restarted node's incoming traffic. The step runs just before a
 /// slow monitor process reports the exit of the node's previous daemon.
-fn maybe_drop_incoming_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
+fn random_message_drop_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let Action::Kill { node, notice_after: Some(notice_delay), restart_after: Some(restart_after) } = *action
     else {
         return None;
@@ -423,7 +423,7 @@ fn maybe_drop_incoming_step(r: &mut Random, action: &Action) -> Option<FaultPlan
 
 /// Returns the delay until the monitor process reports an exit, or `None` if there is no monitor
 /// process. The delay is usually tiny, but can be long on an overloaded machine.
-pub(super) fn random_exit_report_delay(r: &mut Random) -> Option<SimTime> {
+pub(super) fn random_exit_notification_delay(r: &mut Random) -> Option<SimTime> {
     match r.below(8) {
         0 | 1 => None,
         2..=4 => Some(r.below(MS)),

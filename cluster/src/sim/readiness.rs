@@ -127,7 +127,10 @@ impl BackendPaths {
     ///
     /// # Errors
     /// A safety invariant is violated.
-    pub(super) fn check_random_fault(&mut self, w: &mut World) -> Result<Option<String>, String> {
+    pub(super) fn check_random_backend_path_fault(
+        &mut self,
+        w: &mut World,
+    ) -> Result<Option<String>, String> {
         let broken: Vec<u64> = self.0.keys().copied().filter(|_| w.random.chance_ppm(500_000)).collect();
         self.set_broken(w, &broken);
         let moves = self.run_for(w, MAX_FAILOVER_TIME)?;
@@ -166,7 +169,7 @@ mod tests {
     fn collect_violations(roles: &[Role]) -> Vec<String> {
         let run = |seed| {
             let mut w = form_cluster(seed, roles, 1).unwrap();
-            BackendPaths::new(&mut w).check_random_fault(&mut w).unwrap()
+            BackendPaths::new(&mut w).check_random_backend_path_fault(&mut w).unwrap()
         };
         (0..16).filter_map(run).collect()
     }
@@ -237,7 +240,7 @@ mod tests {
             let tracker = &mut paths.0.get_mut(&faulty).unwrap().readiness_tracker;
             tracker.update_readiness(ServingRole::Serving, &[failure], now);
             tracker.update_readiness(ServingRole::Standby, &[], now);
-            tracker.allow_trial(ReadinessSignal::RouteIpv4, now);
+            tracker.end_backoff_for_retry(ReadinessSignal::RouteIpv4, now);
 
             paths.set_broken(&mut w, &[owner]);
             assert_eq!(paths.run_for(&mut w, 6 * SECOND), Ok(1), "{}", w.transcript.join("\n"));

@@ -290,13 +290,13 @@ fn handover_is_fast_and_previous_owner_forwards_briefly() {
 fn ineligible_owner_hands_over_its_group() {
     let mut w = form_test_cluster(3, &PAIR_AND_WITNESS, 1);
     let owner = w.group_owner(TEST_GROUP_ID).unwrap();
-    w.set_eligible(owner, false).unwrap();
+    w.set_node_ownership_eligibility(owner, false).unwrap();
     let gap = longest_outage(&mut w, 500 * MS);
     assert!(w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != owner));
     assert!(gap <= 25 * MS, "{gap}");
     // An ineligible owner is better than no owner.
     let other = w.group_owner(TEST_GROUP_ID).unwrap();
-    w.set_eligible(other, false).unwrap();
+    w.set_node_ownership_eligibility(other, false).unwrap();
     assert_eq!(longest_outage(&mut w, 500 * MS), 0);
 }
 
@@ -876,7 +876,7 @@ fn paused_owner_stops_answering_right_after_resuming() {
                 );
                 assert_ne!(w.group_owner(TEST_GROUP_ID), Some(owner));
                 assert_eq!(
-                    w.last_announcer_by_group[&TEST_GROUP_ID],
+                    w.last_vip_announcer_by_group[&TEST_GROUP_ID],
                     w.group_owner(TEST_GROUP_ID).unwrap(),
                     "clients send to the rightful owner"
                 );

@@ -19,7 +19,7 @@ use crate::time::Instant;
 
 /// The number of lease durations for which the timestamps of a heartbeat and its reply can be used
 /// to compare two clocks. Older timestamps are unreliable because of clock drift.
-const CLOCK_SAMPLE_MAX_AGE_IN_LEASES: u32 = 2;
+const CLOCK_SAMPLE_MAX_LEASE_PERIODS: u32 = 2;
 
 impl Machine {
     /// Returns whether the machine may still wrongly consider itself an owner or the leader.
@@ -51,7 +51,7 @@ impl Machine {
             let clock_jumped =
                 self.pause_detection.echoed_timestamps_by_peer.get(&beat.instance_id).is_some_and(
                     |(stamp, answered)| {
-                        now.duration_since(*stamp) < lease * CLOCK_SAMPLE_MAX_AGE_IN_LEASES
+                        now.duration_since(*stamp) < lease * CLOCK_SAMPLE_MAX_LEASE_PERIODS
                             && ahead(beat.sent_at, now) - ahead(*answered, *stamp) >= lease.as_nanos() as i128
                     },
                 );
@@ -65,7 +65,7 @@ impl Machine {
         let stamps = [
             beat.ack.map(|e| (e.instance_id, e.sent_at)),
             beat.leader_contact_deadline.map(|c| (c.instance_id, c.receiver_heartbeat_sent_at)),
-            beat.other_timeline_ack.map(|m| (m.instance_id, m.sent_at)),
+            beat.diverged_log_heartbeat_ack.map(|m| (m.instance_id, m.sent_at)),
         ];
         let since = self.pause_detection.ignore_timestamps_before;
         for (_, stamp) in stamps.into_iter().flatten().filter(|(i, stamp)| *i == me && *stamp >= since) {
@@ -85,7 +85,7 @@ impl World {
     /// Marks the VM pause of `node` as detected if the last heartbeat revealed it. From then on,
     /// the invariant checks no longer tolerate the node as a second owner. Call this after the node
     /// has handled the heartbeat.
-    pub(super) fn end_detected_pause(&mut self, node: u64) -> Result<(), String> {
+    pub(super) fn clear_pause_once_detected(&mut self, node: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);
         if !std::mem::take(&mut machine.pause_detection.pause_detected) {

@@ -10,7 +10,7 @@ use raft::eraftpb::MessageType;
 use super::check::InvariantChecker;
 use super::conditions::SimConditions;
 use super::event::{Event, IncomingMessage, MAX_BACKLOG_DATAGRAMS};
-use super::flow_sync::GlobalFlowRecord;
+use super::flow_sync::SimulatedClientFlows;
 use super::machine::{Machine, Process};
 use super::random::Random;
 use super::service_network::ServiceNetwork;
@@ -43,7 +43,7 @@ pub struct World {
     /// The Raft message types for which the simulated network drops the next datagram.
     pub message_types_to_drop: Vec<MessageType>,
     /// The node that last announced each group. Clients send their traffic to it.
-    pub last_announcer_by_group: BTreeMap<GroupId, u64>,
+    pub last_vip_announcer_by_group: BTreeMap<GroupId, u64>,
     /// The checker that verifies the safety invariants during the run.
     pub invariant_checker: InvariantChecker,
     /// A human-readable log of the run.
@@ -53,9 +53,9 @@ pub struct World {
     /// Whether the simulation records its events in the transcript.
     pub verbose: bool,
     /// The configuration changes that clients have requested.
-    pub config_clients: ConfigClients,
+    pub simulated_admin_clients: SimulatedAdminClients,
     /// The simulated client flows, if the run has any.
-    pub client_flows: Option<GlobalFlowRecord>,
+    pub client_flows: Option<SimulatedClientFlows>,
     /// Whether the first VIP group is active/active (`all_active`).
     pub first_group_is_active_active: bool,
     /// The number of heartbeats sent, and their total size if they are encoded.
@@ -73,7 +73,7 @@ pub struct World {
 
 /// The configuration changes that clients have requested.
 #[derive(Default)]
-pub struct ConfigClients {
+pub struct SimulatedAdminClients {
     pub(super) pending_requests: BTreeMap<(u64, u64, PendingRequestId), String>,
     request_count: u64,
 }
@@ -93,12 +93,12 @@ impl World {
             service_network: ServiceNetwork::default(),
             removed_nodes: BTreeSet::new(),
             message_types_to_drop: Vec::new(),
-            last_announcer_by_group: BTreeMap::new(),
+            last_vip_announcer_by_group: BTreeMap::new(),
             invariant_checker: InvariantChecker::default(),
             transcript: Vec::new(),
             transcript_start: 0,
             verbose: false,
-            config_clients: ConfigClients::default(),
+            simulated_admin_clients: SimulatedAdminClients::default(),
             client_flows: None,
             first_group_is_active_active: false,
             heartbeat_stats: (0, 0),
@@ -172,7 +172,7 @@ impl World {
 
     /// Returns whether client traffic to a group's addresses is currently forwarded.
     pub fn is_group_served(&self, group: GroupId) -> bool {
-        self.last_announcer_by_group.get(&group).is_some_and(|node| {
+        self.last_vip_announcer_by_group.get(&group).is_some_and(|node| {
             let m = &self.machines[node];
             m.data_path_leases.get(&group).is_some_and(|l| l.forward_until > m.clock_at_sim_time(self.now))
         })
@@ -226,8 +226,8 @@ impl World {
     /// Fails if a safety invariant is violated.
     pub fn submit_config_change(&mut self, node: u64, groups: u32) -> Result<(), String> {
         let t = self.now;
-        self.config_clients.request_count += 1;
-        let n = self.config_clients.request_count;
+        self.simulated_admin_clients.request_count += 1;
+        let n = self.simulated_admin_clients.request_count;
         let who = format!("client {n}");
         let mut document = test_document(groups, n);
         if let Some(group) = document.groups.first_mut().filter(|_| self.first_group_is_active_active) {
@@ -244,7 +244,7 @@ impl World {
         }
         let Some(p) = &mut machine.process else { return Ok(()) };
         let ticket = p.raft_core.submit_request(Request::Command(Box::new(command)), now);
-        self.config_clients.pending_requests.insert((node, generation, ticket), who);
+        self.simulated_admin_clients.pending_requests.insert((node, generation, ticket), who);
         self.process_node_outputs(node)
     }
 
@@ -278,7 +278,7 @@ impl World {
     ///
     /// # Errors
     /// Fails if a safety invariant is violated.
-    pub fn set_eligible(&mut self, node: u64, is_eligible: bool) -> Result<(), String> {
+    pub fn set_node_ownership_eligibility(&mut self, node: u64, is_eligible: bool) -> Result<(), String> {
         self.log(node, || format!("is {}", if is_eligible { "eligible" } else { "ineligible" }));
         let machine = self.machine(node);
         machine.is_eligible_to_own = is_eligible;
@@ -323,7 +323,7 @@ impl World {
                 }
                 self.deliver(to, incoming);
                 self.process_node_outputs(to)?;
-                self.end_detected_pause(to)
+                self.clear_pause_once_detected(to)
             }
             Event::WriteCompleted { node, generation, write_seq: number } => {
                 self.handle_write_completed(node, generation, number)
@@ -393,7 +393,7 @@ impl World {
                 while let Some(incoming) = self.machine(node).messages_while_frozen.pop_front() {
                     self.deliver(node, incoming);
                     self.process_node_outputs(node)?;
-                    self.end_detected_pause(node)?;
+                    self.clear_pause_once_detected(node)?;
                 }
                 self.handle_timeouts(node);
                 self.process_node_outputs(node)
@@ -411,7 +411,7 @@ impl World {
             if lease_core.next_deadline() <= now.monotonic {
                 lease_core.handle_timeout(now.monotonic);
             }
-            p.raft_core.next_deadline_with_lock(&lease_core) <= now.monotonic
+            p.raft_core.next_deadline_given_lease_core(&lease_core) <= now.monotonic
         };
         if due {
             p.raft_core.handle_timeout(now);
@@ -443,7 +443,7 @@ impl World {
             }
             IncomingMessage::Raft(message) => p.raft_core.handle_message(*message, now),
             IncomingMessage::PeerUnreachable(node) => p.raft_core.handle_peer_unreachable(node, now),
-            IncomingMessage::FlowSync(sealed) => self.deliver_flows(to, *sealed),
+            IncomingMessage::FlowSync(sealed) => self.deliver_flow_sync_datagram(to, *sealed),
         }
     }
 

@@ -95,7 +95,7 @@ impl State {
             if service.is_further || !service.is_active_backup() {
                 continue;
             }
-            let entries = self.service_index_range_for_vips(first);
+            let entries = self.index_range_of_service(first);
             let is_unchanged =
                 |at: usize| before.services.get(at).is_some_and(|old| Arc::ptr_eq(old, &self.services[at]));
             if entries.clone().all(is_unchanged) {

@@ -41,7 +41,7 @@ impl State {
     /// Panics if `index` does not increase. The log would be out of order, and continuing would
     /// make this node's state diverge.
     pub fn apply(&mut self, index: u64, command: &Command) -> Result<CommandOutcome, Rejection> {
-        self.skip_empty_log_entry(index);
+        self.advance_past_empty_log_entry(index);
         if let Some(known) = command.id.and_then(|id| self.proposal_result(id)) {
             return known.clone();
         }
@@ -66,7 +66,7 @@ impl State {
     ///
     /// # Panics
     /// Panics if `index` does not increase.
-    pub fn skip_empty_log_entry(&mut self, index: u64) {
+    pub fn advance_past_empty_log_entry(&mut self, index: u64) {
         assert!(
             index > self.index,
             "Raft log entries are out of order: log entry {index} applied after {}",
@@ -81,7 +81,7 @@ impl State {
                 self.apply_document(command, document, *if_revision, *confirm_within_ms)
             }
             Change::Confirm { revision } => {
-                self.find_pending_confirm(*revision)?;
+                self.find_unconfirmed_change(*revision)?;
                 self.pending = None;
                 self.record_event(
                     command,
@@ -92,12 +92,12 @@ impl State {
                 Ok(self.build_command_outcome(true))
             }
             Change::Rollback { revision } => {
-                let pending = self.find_pending_confirm(*revision)?;
+                let pending = self.find_unconfirmed_change(*revision)?;
                 self.pending = None;
                 self.put_document(command, &pending.previous, &format!("rollback of {revision}"))
             }
             Change::Restore { revision } => {
-                self.check_no_pending_confirm()?;
+                self.ensure_no_unconfirmed_change()?;
                 let document = match self.revision(*revision) {
                     Some(found) => found.document.clone(),
                     None => {
@@ -115,15 +115,19 @@ impl State {
                     });
                 }
                 if service.http.as_ref().is_some_and(|http| http.tls) {
-                    self.check_valid_for_older_releases(service)?;
+                    self.check_service_backward_compatible(service)?;
                 }
                 let how = format!("service add {}", service.name);
-                self.edit_document(command, &how, |document| document.services.push((**service).clone()))
+                self.edit_cluster_config(command, &how, |document| {
+                    document.services.push((**service).clone())
+                })
             }
             Change::ServiceRemove { service } => {
                 self.find_service(service)?;
                 let how = format!("service remove {service}");
-                self.edit_document(command, &how, |document| document.services.retain(|s| s.name != *service))
+                self.edit_cluster_config(command, &how, |document| {
+                    document.services.retain(|s| s.name != *service)
+                })
             }
             Change::BackendAdd { service, backend } => {
                 if self.find_service(service)?.backend_named(&backend.name).is_some() {
@@ -131,7 +135,7 @@ impl State {
                     return Err(Rejection::Exists { what: "backend".to_owned(), value });
                 }
                 let how = format!("backend add {service}/{}", backend.name);
-                self.edit_document(command, &how, |document| {
+                self.edit_cluster_config(command, &how, |document| {
                     for s in document.services.iter_mut().filter(|s| s.name == *service) {
                         s.backends.push(backend.clone());
                     }
@@ -140,7 +144,7 @@ impl State {
             Change::BackendRemove { service, backend } => {
                 self.check_backend_is_editable(service, backend)?;
                 let how = format!("backend remove {service}/{backend}");
-                self.edit_document(command, &how, |document| {
+                self.edit_cluster_config(command, &how, |document| {
                     for s in document.services.iter_mut().filter(|s| s.name == *service) {
                         s.backends.retain(|b| b.name != *backend);
                     }
@@ -149,7 +153,7 @@ impl State {
             Change::BackendWeight { service, backend, weight } => {
                 self.check_backend_is_editable(service, backend)?;
                 let how = format!("backend weight {service}/{backend} {weight}");
-                self.edit_document(command, &how, |document| {
+                self.edit_cluster_config(command, &how, |document| {
                     let services = document.services.iter_mut().filter(|s| s.name == *service);
                     for b in services.flat_map(|s| &mut s.backends).filter(|b| b.name == *backend) {
                         b.weight = *weight;
@@ -158,7 +162,7 @@ impl State {
             }
             Change::ServerMoved { dns_name, from, to } => {
                 let how = format!("{dns_name} leads to {to}");
-                self.edit_document(command, &how, |document| {
+                self.edit_cluster_config(command, &how, |document| {
                     for service in &mut document.services {
                         // Skip a backend if its service cannot use the new address or already has a
                         // backend at that address. The other backends still get the new address.
@@ -225,8 +229,7 @@ impl State {
                 self.drained.retain(|drained| self.members.iter().any(|m| m.node.id == *drained));
                 let request = self.leaving.iter().position(|l| l.node == node);
                 let request = request.filter(|_| self.members.iter().all(|m| m.node.id != node));
-                let attributed =
-                    attribute_to_operator(command, request.map(|at| self.leaving.remove(at).who));
+                let attributed = set_command_author(command, request.map(|at| self.leaving.remove(at).who));
                 self.record_event(&attributed, EventKind::Member, &member.node.name, data);
                 Ok(self.build_command_outcome(true))
             }
@@ -265,11 +268,11 @@ impl State {
     /// Rejects a new service if earlier releases would see a `client_ca` conflict with an existing
     /// service. A [relaxed] validation rule now allows the combination. However, earlier releases
     /// would reject the command, and all nodes must reach the same result.
-    fn check_valid_for_older_releases(&self, service: &domain::Service) -> Result<(), Rejection> {
+    fn check_service_backward_compatible(&self, service: &domain::Service) -> Result<(), Rejection> {
         let mut services = self.document().services;
-        let before = relaxed_rules::has_client_ca_for_other_hosts(&services);
+        let before = relaxed_rules::has_conflicting_catchall_client_ca(&services);
         services.push(service.clone());
-        if before || !relaxed_rules::has_client_ca_for_other_hosts(&services) {
+        if before || !relaxed_rules::has_conflicting_catchall_client_ca(&services) {
             return Ok(());
         }
         Err(Rejection::Value {
@@ -291,11 +294,11 @@ impl State {
         if let Some(expected) = if_revision.filter(|&r| r != self.revision) {
             return Err(Rejection::Revision { expected, actual: self.revision });
         }
-        self.check_no_pending_confirm()?;
+        self.ensure_no_unconfirmed_change()?;
         if let Some(ms) = confirm_within_ms {
             check_duration_range("confirm_within", ms, &CONFIRM_TIMEOUT_RANGE_MS)?;
         }
-        let previous = self.document_for_rollback(document);
+        let previous = self.config_for_rollback(document);
         let outcome = self.put_document(command, document, "apply")?;
         if let (Some(within_ms), true) = (confirm_within_ms, outcome.changed) {
             let revision = self.revision;
@@ -311,11 +314,11 @@ impl State {
     /// Returns the active configuration, to be restored if `document` is rolled back. If `document`
     /// changes a backend's administrative state or removes the backend, the result includes that
     /// backend's current administrative state.
-    fn document_for_rollback(&self, document: &Document) -> Document {
+    fn config_for_rollback(&self, document: &Document) -> Document {
         let mut previous = self.document();
         let new_services: BTreeMap<&str, &domain::Service> =
             document.services.iter().map(|s| (s.name.as_str(), s)).collect();
-        for (service, state) in previous.services.iter_mut().zip(self.services_with_all_vips()) {
+        for (service, state) in previous.services.iter_mut().zip(self.vip_entries_by_service()) {
             let new = new_services.get(service.name.as_str());
             let new: BTreeMap<&str, Option<AdminState>> =
                 new.iter().flat_map(|s| &s.backends).map(|b| (b.name.as_str(), b.admin)).collect();
@@ -328,13 +331,13 @@ impl State {
         previous
     }
 
-    fn edit_document(
+    fn edit_cluster_config(
         &mut self,
         command: &Command,
         how: &str,
         edit: impl FnOnce(&mut Document),
     ) -> Result<CommandOutcome, Rejection> {
-        self.check_no_pending_confirm()?;
+        self.ensure_no_unconfirmed_change()?;
         let mut document = self.document();
         edit(&mut document);
         self.put_document(command, &document, how)
@@ -383,7 +386,7 @@ impl State {
             return self.build_command_outcome(false);
         };
         let mut event = None;
-        for at in self.service_index_range_for_vips(first) {
+        for at in self.index_range_of_service(first) {
             self.update_service(at, wall_ms, |service| {
                 let of = service.config.name.clone();
                 let mut configured = service.backends.iter_mut().filter(|b| !b.gone);
@@ -459,7 +462,7 @@ impl State {
                 });
             }
         };
-        if to.is_some() && to == owner && self.group_keeps_owner(at) {
+        if to.is_some() && to == owner && self.is_group_ownership_stable(at) {
             return Ok(self.build_command_outcome(false));
         }
         let not = if to.is_none() { owner } else { None };
@@ -471,7 +474,7 @@ impl State {
 
     /// Returns whether a VIP group will stay with its current owner, because neither a pending
     /// switchover nor preemption would move it.
-    fn group_keeps_owner(&self, at: usize) -> bool {
+    fn is_group_ownership_stable(&self, at: usize) -> bool {
         let group = &self.groups[at];
         let name = group.owner.and_then(|owner| self.member(owner)).map(|m| &m.node.name);
         match group.wanted {
@@ -685,7 +688,7 @@ impl State {
             Err(at) => {
                 self.members.insert(at, member.clone());
                 let request = self.joining.iter().position(|j| j.node.id == node.id);
-                attributed = attribute_to_operator(command, request.map(|at| self.joining.remove(at).who));
+                attributed = set_command_author(command, request.map(|at| self.joining.remove(at).who));
                 EventData::NodeJoined { role, address, voter, raft_id: HexId(member.raft_id) }
             }
         };
@@ -782,14 +785,14 @@ impl State {
         }
     }
 
-    fn check_no_pending_confirm(&self) -> Result<(), Rejection> {
+    fn ensure_no_unconfirmed_change(&self) -> Result<(), Rejection> {
         match &self.pending {
             Some(pending) => Err(Rejection::AwaitingConfirm { revision: pending.revision }),
             None => Ok(()),
         }
     }
 
-    fn find_pending_confirm(&self, revision: u64) -> Result<Arc<PendingConfirm>, Rejection> {
+    fn find_unconfirmed_change(&self, revision: u64) -> Result<Arc<PendingConfirm>, Rejection> {
         match &self.pending {
             Some(pending) if pending.revision == revision => Ok(pending.clone()),
             other => {
@@ -804,14 +807,14 @@ impl State {
             unknown_name_error(
                 "service",
                 name,
-                self.services_with_all_vips().map(|s| s[0].config.name.clone()),
+                self.vip_entries_by_service().map(|s| s[0].config.name.clone()),
             )
         })
     }
 
     /// Returns the backends that have this address.
     fn find_backends_by_address(&self, address: IpAddr) -> Result<Vec<BackendId>, Rejection> {
-        let configured = || self.services_with_all_vips().flat_map(|s| s[0].configured_backends());
+        let configured = || self.vip_entries_by_service().flat_map(|s| s[0].configured_backends());
         let has_address = |b: &&super::BackendState| b.config.all_addresses().contains(&address);
         let ids: Vec<BackendId> = configured().filter(has_address).map(|b| b.id).collect();
         if ids.is_empty() {
@@ -894,7 +897,7 @@ fn truncate_command_result(result: &Result<CommandOutcome, Rejection>) -> Result
 }
 
 /// Attributes a command to the operator who requested it, if there is one.
-fn attribute_to_operator(command: &Command, who: Option<String>) -> Cow<'_, Command> {
+fn set_command_author(command: &Command, who: Option<String>) -> Cow<'_, Command> {
     match who {
         Some(who) => Cow::Owned(Command { who, ..command.clone() }),
         None => Cow::Borrowed(command),

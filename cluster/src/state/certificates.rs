@@ -15,12 +15,12 @@ use super::model::State;
 pub const MAX_CERTIFICATES: usize = 1000;
 /// The maximum length of [`Certificate::sealed`] in bytes, which is enough for a chain of ten
 /// certificates.
-pub const MAX_ENCRYPTED_LEN: usize = 128 << 10;
+pub const MAX_ENCRYPTED_CERTIFICATE_LEN: usize = 128 << 10;
 
 impl Certificate {
     /// Checks the size of the encrypted chain and key.
     pub(super) fn check_size(&self) -> Result<(), Rejection> {
-        if self.sealed.len() <= MAX_ENCRYPTED_LEN {
+        if self.sealed.len() <= MAX_ENCRYPTED_CERTIFICATE_LEN {
             return Ok(());
         }
         let reason =

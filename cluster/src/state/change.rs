@@ -80,9 +80,9 @@ impl Command {
         );
         let least = self
             .change
-            .newly_allowed_setting()
+            .setting_older_releases_reject()
             .map_or(formats::FIRST_REPLICATION_FORMAT, |setting| setting.min_replication_format);
-        out[0] = formats::COMMAND_KEYS_BY_FORMAT.lowest_format_for(&out[1..]).max(least);
+        out[0] = formats::COMMAND_KEYS_BY_FORMAT.min_format_version_for_json(&out[1..]).max(least);
         out
     }
 
@@ -94,7 +94,7 @@ impl Command {
             if needed <= format.max(formats::FIRST_REPLICATION_FORMAT) {
                 return None;
             }
-            let setting = Command::decode(encoded).ok()?.change.newly_allowed_setting()?;
+            let setting = Command::decode(encoded).ok()?.change.setting_older_releases_reject()?;
             return (setting.min_replication_format > format).then(|| setting.path.to_owned());
         };
         let place = place.strip_prefix(".change.").unwrap_or(&place);
@@ -103,7 +103,7 @@ impl Command {
 
     /// Returns the path of the first setting in `document` that the previous release does not
     /// support.
-    pub fn first_setting_new_in_release(document: Document) -> Option<String> {
+    pub fn first_setting_previous_release_lacks(document: Document) -> Option<String> {
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         Command::first_unsupported_setting(
             &Command::from_leader(0, change).encode(),
@@ -117,7 +117,7 @@ impl Command {
     /// Fails if the data has a newer format or is damaged. A node that cannot read a committed
     /// command must stop, because skipping the command would make its state diverge.
     pub fn decode(data: &[u8]) -> Result<Command, DecodeError> {
-        let json = formats::strip_format_byte(data)?;
+        let json = formats::strip_format_version_byte(data)?;
         serde_json::from_slice(json).map_err(|e| DecodeError::Damaged(e.to_string()))
     }
 }
@@ -484,13 +484,17 @@ impl Change {
     /// Returns a setting in this change that earlier releases reject, because it needs a
     /// [relaxed](super::relaxed_rules) validation rule. If there are several, returns the one that
     /// needs the newest replication format.
-    fn newly_allowed_setting(&self) -> Option<relaxed_rules::NewlyAllowedSetting> {
+    fn setting_older_releases_reject(&self) -> Option<relaxed_rules::SettingOlderReleasesReject> {
         match self {
-            Change::Apply { document, .. } => relaxed_rules::latest_newly_allowed_setting(&document.services),
-            Change::ServiceAdd { service } => {
-                relaxed_rules::latest_newly_allowed_setting(std::slice::from_ref(service))
+            Change::Apply { document, .. } => {
+                relaxed_rules::setting_needing_newest_format(&document.services)
             }
-            Change::BackendAdd { backend, .. } => relaxed_rules::newly_allowed_backend_setting(backend),
+            Change::ServiceAdd { service } => {
+                relaxed_rules::setting_needing_newest_format(std::slice::from_ref(service))
+            }
+            Change::BackendAdd { backend, .. } => {
+                relaxed_rules::backend_setting_older_releases_reject(backend)
+            }
             _ => None,
         }
     }

@@ -18,11 +18,11 @@ use komainu_proto::{backend_keys, group_keys, health_keys, http_keys, service_ke
 use super::active_backup::BackendRole;
 use super::change::{Command, CommandOutcome, ConfigDiff, ConfigProblem, DiffLine, Rejection};
 use super::events::{EventKind, truncate_reason};
-use super::limits::{MAX_HISTORY_REVISIONS, MAX_HISTORY_SERVICES_AND_BACKENDS};
+use super::limits::{MAX_CONFIG_HISTORY_OBJECTS, MAX_HISTORY_REVISIONS};
 use super::model::{BackendState, GroupState, IdCounters, ReservedAddress, Revision, ServiceState, State};
 use super::pool::DnsWithdrawal;
 use super::renamed_groups::{group_addresses, renamed_groups};
-use super::slow_start::convert_weight_unit;
+use super::slow_start::rescale_backend_weights;
 use super::validate::{ValidationContext, validate};
 
 /// The size of the data path's lease table, which is indexed by group ID modulo this number. No two
@@ -55,7 +55,7 @@ impl State {
         let before = self.document();
         let group_ids = self.put_groups(document);
         self.put_services(command, document, &group_ids);
-        self.revalidate_pools(command);
+        self.revalidate_dns_backends(command);
         self.apply_admin_states(command, document);
         let after = self.document();
         if after != before {
@@ -126,12 +126,13 @@ impl State {
             .flat_map(|s| s.split_by_vip().enumerate().map(|(at, service)| (at > 0, service)))
             .collect();
         let mut pool = BTreeMap::new();
-        for ((is_further, config), found) in new.iter().zip(match_previous_services(&old, &new)) {
+        for ((is_further, config), found) in new.iter().zip(pair_old_and_new_services(&old, &new)) {
             let config: &Service = config;
             // All VIPs of a service use the backends that DNS discovered for the first VIP.
             if !is_further {
                 let now = DnsWithdrawal { index: self.index, wall_ms: command.wall_ms };
-                pool = found.map(|old| old.dns_pool_kept_for_config(config, now)).unwrap_or_default();
+                pool =
+                    found.map(|old| old.dns_backends_after_reconfiguration(config, now)).unwrap_or_default();
             }
             let group = groups.get(&config.group).copied().expect("validated: the service's group exists");
             let is_same = |old: &ServiceState| {
@@ -154,15 +155,15 @@ impl State {
                         |old| ServiceState::clone(old),
                     );
                     let (before, unit) = (service.eligible_weights(), service.weight_scale_factor());
-                    let (by_address, _) = service.tables_keyed_by_address();
+                    let (by_address, _) = service.maglev_tables_hash_backend_address();
                     (service.group, service.is_further) = (group, *is_further);
-                    service.put_backends_and_pool(config, &pool, &mut self.ids);
+                    service.set_static_and_dns_backends(config, &pool, &mut self.ids);
                     if let Some(first) = self.services.iter().rfind(|s| !s.is_further).filter(|_| *is_further)
                     {
                         service.copy_admin_states(first);
                     }
-                    let before = convert_weight_unit(before, unit, service.weight_scale_factor());
-                    let renumbered = service.tables_keyed_by_address().0 != by_address;
+                    let before = rescale_backend_weights(before, unit, service.weight_scale_factor());
+                    let renumbered = service.maglev_tables_hash_backend_address().0 != by_address;
                     service.update_maglev_table_transition(&before, renumbered, self.index, command.wall_ms);
                     Arc::new(service)
                 }
@@ -174,7 +175,7 @@ impl State {
     /// Applies the administrative states that the configuration sets explicitly.
     fn apply_admin_states(&mut self, command: &Command, document: &Document) {
         let mut wanted: Vec<(BackendId, AdminState)> = Vec::new();
-        for (service, state) in document.services.iter().zip(self.services_with_all_vips()) {
+        for (service, state) in document.services.iter().zip(self.vip_entries_by_service()) {
             for (backend, now) in service.backends.iter().zip(state[0].configured_backends()) {
                 wanted.extend(backend.admin.filter(|&admin| admin != now.admin).map(|admin| (now.id, admin)));
             }
@@ -198,7 +199,7 @@ impl State {
         };
         let mut total: usize = self.history.iter().map(items).sum();
         while self.history.len() > MAX_HISTORY_REVISIONS
-            || (total > MAX_HISTORY_SERVICES_AND_BACKENDS && self.history.len() > 1)
+            || (total > MAX_CONFIG_HISTORY_OBJECTS && self.history.len() > 1)
         {
             if let Some(oldest) = self.history.pop_front() {
                 total -= items(&oldest);
@@ -217,7 +218,7 @@ type ServiceKey<'s> = (Option<&'s str>, Option<IpAddr>, Option<(Ports, Protocol)
 /// Services are matched first by name and VIP, then by name, and then by endpoint, which covers
 /// renamed and merged services. Proxied services are not matched by endpoint, because several of
 /// them can share an endpoint.
-fn match_previous_services<'o>(
+fn pair_old_and_new_services<'o>(
     old: &'o [Arc<ServiceState>],
     new: &[(bool, Cow<'_, Service>)],
 ) -> Vec<Option<&'o Arc<ServiceState>>> {

@@ -11,7 +11,7 @@ use super::model::{BackendState, ServiceState};
 impl ServiceState {
     /// Returns how many backends the service lacks to reach `expected_backends`, or 0 if the key is
     /// not set. A backend that is disabled or awaits its first check is not missing.
-    pub fn missing_backend_count(&self) -> u32 {
+    pub fn expected_backends_shortfall(&self) -> u32 {
         let Some(expected) = self.config.expected_backends else { return 0 };
         let present = self
             .configured_backends()
@@ -23,7 +23,7 @@ impl ServiceState {
     pub fn is_backend_failed(&self, backend: &BackendState) -> bool {
         self.is_down_and_not_disabled(backend)
             && !backend.is_withdrawn_from_dns()
-            && (self.config.expected_backends.is_none() || self.missing_backend_count() > 0)
+            && (self.config.expected_backends.is_none() || self.expected_backends_shortfall() > 0)
     }
 
     /// Returns whether a backend is down, and not disabled for maintenance.

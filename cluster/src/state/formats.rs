@@ -47,41 +47,41 @@ pub enum DecodeError {
 
 /// The JSON key paths that one version of the replication format allows, each with its allowed enum
 /// values.
-struct ReplicationFormatKeys(BTreeMap<&'static str, &'static str>);
+struct AllowedJsonKeys(BTreeMap<&'static str, &'static str>);
 
 /// The allowed JSON keys and enum values for each older version of the replication format. The
 /// versions start at [`FIRST_REPLICATION_FORMAT`] and exclude [`NEWEST_REPLICATION_FORMAT`].
-pub(super) struct EarlierFormatKeyLists(
-    [ReplicationFormatKeys; (NEWEST_REPLICATION_FORMAT - FIRST_REPLICATION_FORMAT) as usize],
+pub(super) struct JsonKeysByFormatVersion(
+    [AllowedJsonKeys; (NEWEST_REPLICATION_FORMAT - FIRST_REPLICATION_FORMAT) as usize],
 );
 
 /// The keys and keywords that commands may contain in each earlier replication format.
-pub(super) static COMMAND_KEYS_BY_FORMAT: LazyLock<EarlierFormatKeyLists> = LazyLock::new(|| {
-    EarlierFormatKeyLists([
-        ReplicationFormatKeys::parse(include_str!("../../formats/v1-command-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v2-command-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v3-command-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v4-command-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v5-command-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v6-command-keys.txt")),
+pub(super) static COMMAND_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = LazyLock::new(|| {
+    JsonKeysByFormatVersion([
+        AllowedJsonKeys::parse(include_str!("../../formats/v1-command-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v2-command-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v3-command-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v4-command-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v5-command-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v6-command-keys.txt")),
     ])
 });
 /// The keys and keywords that the state may contain in each earlier replication format.
-pub(super) static STATE_KEYS_BY_FORMAT: LazyLock<EarlierFormatKeyLists> = LazyLock::new(|| {
-    EarlierFormatKeyLists([
-        ReplicationFormatKeys::parse(include_str!("../../formats/v1-state-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v2-state-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v3-state-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v4-state-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v5-state-keys.txt")),
-        ReplicationFormatKeys::parse(include_str!("../../formats/v6-state-keys.txt")),
+pub(super) static STATE_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = LazyLock::new(|| {
+    JsonKeysByFormatVersion([
+        AllowedJsonKeys::parse(include_str!("../../formats/v1-state-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v2-state-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v3-state-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v4-state-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v5-state-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../../formats/v6-state-keys.txt")),
     ])
 });
 
-impl ReplicationFormatKeys {
+impl AllowedJsonKeys {
     /// Parses a list in which each line has a key path, optionally followed by its keywords.
-    fn parse(text: &'static str) -> ReplicationFormatKeys {
-        ReplicationFormatKeys(text.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect())
+    fn parse(text: &'static str) -> AllowedJsonKeys {
+        AllowedJsonKeys(text.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect())
     }
 
     /// Returns the path of the first value in `json` that this format cannot express.
@@ -95,9 +95,9 @@ impl ReplicationFormatKeys {
     }
 }
 
-impl EarlierFormatKeyLists {
+impl JsonKeysByFormatVersion {
     /// Returns the lowest replication format that can express `json`.
-    pub(super) fn lowest_format_for(&self, json: &[u8]) -> u8 {
+    pub(super) fn min_format_version_for_json(&self, json: &[u8]) -> u8 {
         let found = (FIRST_REPLICATION_FORMAT..)
             .zip(&self.0)
             .find(|(_, known)| known.first_unknown_key(json).is_none());
@@ -115,7 +115,7 @@ impl EarlierFormatKeyLists {
 ///
 /// # Errors
 /// Fails if the data is empty or has a newer format.
-pub(crate) fn strip_format_byte(data: &[u8]) -> Result<&[u8], DecodeError> {
+pub(crate) fn strip_format_version_byte(data: &[u8]) -> Result<&[u8], DecodeError> {
     match data.split_first() {
         Some((FIRST_REPLICATION_FORMAT..=NEWEST_REPLICATION_FORMAT, json)) => Ok(json),
         Some((&format, _)) => {
@@ -126,7 +126,7 @@ pub(crate) fn strip_format_byte(data: &[u8]) -> Result<&[u8], DecodeError> {
 }
 
 struct UnknownKeySearch<'k> {
-    known_keys: &'k ReplicationFormatKeys,
+    known_keys: &'k AllowedJsonKeys,
     current_json_path: String,
     first_unknown_path: Option<String>,
 }
@@ -181,7 +181,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
         let words = known.0.get(path.as_str()).copied().unwrap_or_default();
         // A `Change` variant without fields is serialised as a plain string. Older replication
         // formats have no such variant, so they never support a string in the `change` field.
-        if (!words.is_empty() && !words.split(' ').any(|w| w == value)) || path == CHANGE_FIELD_PATH {
+        if (!words.is_empty() && !words.split(' ').any(|w| w == value)) || path == COMMAND_CHANGE_JSON_PATH {
             let place = format!("{path} = \"{value}\"");
             self.0.record_unknown_path(place);
         }
@@ -205,7 +205,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
         while let Some(key) = map.next_key::<String>()? {
             self.0.current_json_path.push('.');
             self.0.current_json_path.push_str(&key);
-            if FIELDS_SAFE_TO_DROP.contains(&self.0.current_json_path.as_str()) {
+            if FIELDS_OLDER_RELEASES_MAY_DROP.contains(&self.0.current_json_path.as_str()) {
                 map.next_value::<IgnoredAny>()?;
                 self.0.current_json_path.truncate(len);
                 continue;
@@ -226,7 +226,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
 
 /// The JSON paths of new fields that an earlier release may safely drop. An older field holds the
 /// same information as text, so these fields do not require a newer replication format.
-const FIELDS_SAFE_TO_DROP: [&str; 6] = [
+const FIELDS_OLDER_RELEASES_MAY_DROP: [&str; 6] = [
     ".orders[].error_from_attempt",
     ".change.order_progress.order.error_from_attempt",
     ".events[].data",
@@ -236,7 +236,7 @@ const FIELDS_SAFE_TO_DROP: [&str; 6] = [
 ];
 
 /// The path of a command's `change` field.
-const CHANGE_FIELD_PATH: &str = ".change";
+const COMMAND_CHANGE_JSON_PATH: &str = ".change";
 
 #[cfg(test)]
 mod tests {
@@ -295,7 +295,7 @@ mod tests {
                 r#"{{"who":"a","wall_ms":1,"change":{{"service_add":{{"service":{{{service}}}}}}}}}"#
             );
             (
-                COMMAND_KEYS_BY_FORMAT.lowest_format_for(json.as_bytes()),
+                COMMAND_KEYS_BY_FORMAT.min_format_version_for_json(json.as_bytes()),
                 COMMAND_KEYS_BY_FORMAT.first_unknown_key(json.as_bytes(), 2),
             )
         };

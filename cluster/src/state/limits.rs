@@ -22,12 +22,12 @@ pub const MAX_BACKENDS_TOTAL: usize = 100_000;
 pub const DEFAULT_MAX_DNS_BACKENDS: usize = 64;
 /// The maximum sum of `backend_dns_max` over all services. The eBPF maps can hold twice this
 /// number, which leaves capacity for backends that are draining after their removal from DNS.
-pub const MAX_POOL_BACKENDS_TOTAL: usize = 8192;
+pub const MAX_DNS_BACKENDS_TOTAL: usize = 8192;
 /// The number of earlier configurations that are kept for `restore`.
 pub const MAX_HISTORY_REVISIONS: usize = 64;
 /// The maximum total number of services and backends in the configuration history. Without this
 /// limit, many revisions of a large configuration would inflate every Raft snapshot.
-pub const MAX_HISTORY_SERVICES_AND_BACKENDS: usize = 200_000;
+pub const MAX_CONFIG_HISTORY_OBJECTS: usize = 200_000;
 /// The number of events in the replicated state, which covers a few hours on a busy cluster. Older
 /// events are in the log.
 pub const MAX_EVENTS: usize = 1024;

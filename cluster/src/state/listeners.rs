@@ -33,7 +33,7 @@ const PROXY_PORT_RANGE: std::ops::Range<u32> = 1024..65_536;
 impl State {
     /// Returns the services that the data path forwards. Services in mode `http` or `tcp` are
     /// replaced by their proxy listeners.
-    pub fn forwarded_services(&self) -> impl Iterator<Item = &Arc<ServiceState>> {
+    pub fn services_for_data_path(&self) -> impl Iterator<Item = &Arc<ServiceState>> {
         self.services.iter().filter(|s| !s.config.mode.is_proxied()).chain(&self.listeners)
     }
 
@@ -229,11 +229,11 @@ mod tests {
         apply_change(state, Change::Apply { document, if_revision: None, confirm_within_ms: None });
     }
 
-    fn listener_weights(state: &State) -> Vec<(u32, u32)> {
+    fn proxy_listener_weights(state: &State) -> Vec<(u32, u32)> {
         let listener = &state.listeners[0];
         listener
             .configured_backends()
-            .map(|b| (listener.weight(b), listener.weight_before_transition(b)))
+            .map(|b| (listener.weight(b), listener.weight_in_previous_maglev_table(b)))
             .collect()
     }
 
@@ -257,26 +257,26 @@ mod tests {
         }
         apply_services(&mut state, vec![http_service("a", "a.example"), http_service("b", "b.example")]);
         assert_eq!(state.listeners.len(), 1, "both share one");
-        assert_eq!(listener_weights(&state), [(0, 0), (0, 0)], "no proxy runs yet");
+        assert_eq!(proxy_listener_weights(&state), [(0, 0), (0, 0)], "no proxy runs yet");
         set_proxy_serving(&mut state, 1, true);
         set_proxy_serving(&mut state, 2, true);
         assign_owner(&mut state, 1);
         let (id, changed_index) = (state.listeners[0].id, state.index);
         apply_change(&mut state, Change::Settle { service: id, changed_index });
-        assert_eq!(listener_weights(&state), [(1, 1), (0, 0)]);
+        assert_eq!(proxy_listener_weights(&state), [(1, 1), (0, 0)]);
 
         assign_owner(&mut state, 2);
         assert_eq!(
-            listener_weights(&state),
+            proxy_listener_weights(&state),
             [(0, 1), (1, 0)],
             "new ones go to the new owner, older ones stay"
         );
         assert_eq!(state.listeners[0].id, id);
         // The other proxy serves while the owner's proxy is down.
         set_proxy_serving(&mut state, 2, false);
-        assert_eq!(listener_weights(&state), [(1, 1), (0, 0)]);
+        assert_eq!(proxy_listener_weights(&state), [(1, 1), (0, 0)]);
         set_proxy_serving(&mut state, 2, true);
-        assert_eq!(listener_weights(&state), [(0, 1), (1, 0)]);
+        assert_eq!(proxy_listener_weights(&state), [(0, 1), (1, 0)]);
 
         let back = State::decode(&state.encode()).unwrap();
         assert_eq!(back, state);
@@ -312,7 +312,7 @@ mod tests {
                 vec![Service { mode: Mode::Tcp, http: None, tcp_idle_ms, ..http_service("a", "") }],
             );
             let forwarded: Vec<_> =
-                state.forwarded_services().map(|s| (s.config.mode, s.config.tcp_idle_ms)).collect();
+                state.services_for_data_path().map(|s| (s.config.mode, s.config.tcp_idle_ms)).collect();
             assert_eq!(forwarded, [(Mode::NatTransparent, tcp_idle_ms + IDLE_TIMEOUT_MARGIN_MS)]);
         }
     }

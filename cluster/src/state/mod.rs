@@ -17,7 +17,7 @@
 //! A service is *settled* when all of its flows were assigned under the current weights. The first
 //! change of an eligible weight opens a [`WeightTransition`], and the previous weights become the
 //! *base*. After a second change, a flow from between the changes may be tracked in any Maglev slot
-//! ([`ServiceState::any_maglev_slot_may_have_old_flows`]). [`Change::Settle`] ends the transition. No
+//! ([`ServiceState::has_overlapping_weight_changes`]). [`Change::Settle`] ends the transition. No
 //! transition is needed if no backend was eligible before, or for a UDP service with
 //! `udp_flows = "hash"`, which does not keep flows on their backends.
 //!
@@ -71,7 +71,7 @@ mod validate;
 
 pub use active_backup::BackendRole;
 pub use certificate::Certificate;
-pub use certificates::{MAX_CERTIFICATES, MAX_ENCRYPTED_LEN};
+pub use certificates::{MAX_CERTIFICATES, MAX_ENCRYPTED_CERTIFICATE_LEN};
 pub use change::{
     AUTOMATIC_CHANGE_AUTHOR, Change, Command, CommandOutcome, ConfigDiff, ConfigProblem, DiffLine,
     HealthUpdate, MAX_COMMAND_LEN, ProposalId, Rejection,
@@ -79,8 +79,8 @@ pub use change::{
 pub use events::{Event, EventKind};
 pub use formats::DecodeError;
 pub use limits::{
-    MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_EVENTS, MAX_GROUP_ADDRESSES, MAX_GROUPS,
-    MAX_HEALTH_UPDATES_PER_COMMAND, MAX_HISTORY_REVISIONS, MAX_HISTORY_SERVICES_AND_BACKENDS,
+    MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_CONFIG_HISTORY_OBJECTS, MAX_EVENTS,
+    MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_HEALTH_UPDATES_PER_COMMAND, MAX_HISTORY_REVISIONS,
     MAX_LOCAL_PORTS_PER_GROUP, MAX_MEMBERS, MAX_PROPOSAL_RESULTS, MAX_REASON_LEN, MAX_SERVICES,
     MAX_TRACKED_CHECKS,
 };
@@ -91,13 +91,13 @@ pub use model::{
     WeightTransition,
 };
 pub use order::{AcmeAccount, CertificateOrder, Http01Response, OrderAttempt, TxtRecord};
-pub use orders::{MAX_ORDER_ERROR_LEN, MAX_ORDER_HOSTS};
+pub use orders::{MAX_ACME_ORDER_HOSTS, MAX_ORDER_ERROR_LEN};
 pub use pool::{
     DiscoveredBackend, DnsRecordSelection, DnsWithdrawal, PoolName, PoolNameError, PoolRecord,
     max_dns_backends,
 };
 pub use receiver::{ActiveAlert, Alerts, MAX_RECEIVERS, Receiver, ReportedAlerts};
 pub use revocations::MAX_REVOKED_CERTIFICATES;
-pub use timers::{DueChanges, Timers};
+pub use timers::{ExpiredTimerChanges, Timers};
 pub use user::{MAX_USERS, PasswordHash, User, is_user_name};
 pub use validate::{ValidationContext, validate};

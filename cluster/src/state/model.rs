@@ -33,7 +33,7 @@ pub struct State {
     /// The VIP groups, in configuration order.
     pub groups: Vec<Arc<GroupState>>,
     /// The services, in configuration order. A service with several VIPs has one entry for each VIP
-    /// (see [`State::services_with_all_vips`]).
+    /// (see [`State::vip_entries_by_service`]).
     pub services: Vec<Arc<ServiceState>>,
     /// The members, sorted by Raft ID.
     pub members: Vec<Member>,
@@ -53,7 +53,7 @@ pub struct State {
     #[serde(default)]
     pub held: Vec<ReservedAddress>,
     /// The configuration revisions, oldest first. The last one is active. [`super::MAX_HISTORY_REVISIONS`]
-    /// and [`super::MAX_HISTORY_SERVICES_AND_BACKENDS`] limit the size.
+    /// and [`super::MAX_CONFIG_HISTORY_OBJECTS`] limit the size.
     pub history: VecDeque<Arc<Revision>>,
     /// The most recent [`MAX_EVENTS`] events, oldest first.
     pub events: VecDeque<Arc<Event>>,
@@ -274,7 +274,7 @@ pub struct WeightTransition {
     pub changes: u32,
     /// Whether the previous and the current Maglev table use different hash keys for backends. One
     /// table then hashes a backend's address, and the other hashes its ID (see
-    /// [`ServiceState::tables_keyed_by_address`]).
+    /// [`ServiceState::maglev_tables_hash_backend_address`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renumbered: bool,
 }
@@ -358,13 +358,13 @@ impl State {
 
     /// Returns each configured service as a slice with one element per VIP. The first element has
     /// all of the service's backends.
-    pub fn services_with_all_vips(&self) -> impl Iterator<Item = &[Arc<ServiceState>]> {
+    pub fn vip_entries_by_service(&self) -> impl Iterator<Item = &[Arc<ServiceState>]> {
         self.services.chunk_by(|_, next| next.is_further)
     }
 
     /// Returns the range of indexes in [`State::services`] that covers all VIPs of the service
     /// whose first VIP has index `first`.
-    pub(super) fn service_index_range_for_vips(&self, first: usize) -> Range<usize> {
+    pub(super) fn index_range_of_service(&self, first: usize) -> Range<usize> {
         first..first + 1 + self.services[first + 1..].iter().take_while(|s| s.is_further).count()
     }
 
@@ -406,7 +406,7 @@ impl State {
     pub fn document(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
-            services: self.services_with_all_vips().map(|vips| vips[0].to_config(false)).collect(),
+            services: self.vip_entries_by_service().map(|vips| vips[0].to_config(false)).collect(),
         }
     }
 
@@ -415,7 +415,7 @@ impl State {
     pub fn export_document(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
-            services: self.services_with_all_vips().map(|vips| vips[0].to_config(true)).collect(),
+            services: self.vip_entries_by_service().map(|vips| vips[0].to_config(true)).collect(),
         }
     }
 
@@ -452,14 +452,14 @@ impl ServiceState {
     /// Returns whether the backend weights have changed more than once during the current weight
     /// transition. If so, any slot of the Maglev table may have flows that were assigned under
     /// older weights.
-    pub fn any_maglev_slot_may_have_old_flows(&self) -> bool {
+    pub fn has_overlapping_weight_changes(&self) -> bool {
         self.transition.is_some_and(|t| t.changes > 1)
     }
 
     /// Returns whether the current and the previous Maglev table, in that order, hash backends by
     /// address instead of by ID. Hashing by address gives a backend the same Maglev slots in every
     /// service.
-    pub fn tables_keyed_by_address(&self) -> (bool, bool) {
+    pub fn maglev_tables_hash_backend_address(&self) -> (bool, bool) {
         let current = self.config.scheduler == domain::Scheduler::SourceIpShared;
         (current, current != self.transition.is_some_and(|t| t.renumbered))
     }
@@ -502,7 +502,7 @@ impl ServiceState {
 
     /// Returns a backend's weight in the previous (base) Maglev table, or 0 if it is not in that
     /// table.
-    pub fn weight_before_transition(&self, backend: &BackendState) -> u32 {
+    pub fn weight_in_previous_maglev_table(&self, backend: &BackendState) -> u32 {
         backend.base_weight
     }
 

@@ -13,7 +13,7 @@ use super::order::{AcmeAccount, CertificateOrder};
 
 /// The maximum number of hosts in an ACME certificate order, which is also the limit of Let's
 /// Encrypt.
-pub const MAX_ORDER_HOSTS: usize = 100;
+pub const MAX_ACME_ORDER_HOSTS: usize = 100;
 /// The maximum length of the stored error message of an ACME order, in bytes. CAs send a full
 /// sentence for each host.
 pub const MAX_ORDER_ERROR_LEN: usize = 600;
@@ -60,7 +60,7 @@ impl State {
                 "there is no ACME account to order the certificate with; create one with `komainu certificate account`",
             );
         }
-        if !(1..=MAX_ORDER_HOSTS).contains(&hosts.len()) {
+        if !(1..=MAX_ACME_ORDER_HOSTS).contains(&hosts.len()) {
             return reject(
                 "a certificate order needs 1 to 100 hosts; for more hosts, order several \
                  certificates",

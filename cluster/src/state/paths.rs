@@ -7,20 +7,20 @@ use komainu_proto::domain::Http;
 
 /// Returns the prefixes that `backend_path` replaces, without trailing slashes. If there are none,
 /// `backend_path` is prepended to every path.
-pub fn replaced_prefixes(http: &Http) -> impl Iterator<Item = &str> {
+pub fn path_prefixes_to_rewrite(http: &Http) -> impl Iterator<Item = &str> {
     http.paths.iter().map(|path| path.trim_end_matches('/')).filter(|path| !path.is_empty())
 }
 
 /// Returns the path prefixes that the service matches. A `?` marks the end of the path. With
 /// `backend_path`, `/app` matches `/app` and `/app/x` but not `/apple`.
-pub fn matched_prefixes(http: &Http) -> Vec<Cow<'_, str>> {
+pub fn path_prefixes_to_match(http: &Http) -> Vec<Cow<'_, str>> {
     let any = Cow::Borrowed("/");
     let Some(backend_path) = &http.backend_path else {
         let paths = http.paths.iter().map(|path| Cow::Borrowed(path.as_str()));
         return if http.paths.is_empty() { vec![any] } else { paths.collect() };
     };
     let below = |path: &str| [Cow::Owned(format!("{path}/")), Cow::Owned(format!("{path}?"))];
-    let mut all: Vec<Cow<'_, str>> = replaced_prefixes(http).flat_map(below).collect();
+    let mut all: Vec<Cow<'_, str>> = path_prefixes_to_rewrite(http).flat_map(below).collect();
     if all.len() < 2 * http.paths.len().max(1) {
         all.push(any);
         if backend_path != "/" {
@@ -41,7 +41,7 @@ mod tests {
         let begins = |paths: &[&str], backend_path: Option<&str>| {
             let paths = paths.iter().map(|path| (*path).to_owned()).collect();
             let http = Http { paths, backend_path: backend_path.map(str::to_owned), ..Http::default() };
-            matched_prefixes(&http).join(" ")
+            path_prefixes_to_match(&http).join(" ")
         };
         assert_eq!(begins(&[], None), "/");
         assert_eq!(begins(&["/app", "/b/"], None), "/app /b/");

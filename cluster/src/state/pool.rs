@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::name::{PoolName, PoolNameError};
 pub use self::select::DnsRecordSelection;
-use self::select::UsedNamesAndEndpoints;
+use self::select::UsedBackendNamesAndEndpoints;
 use super::change::{Command, CommandOutcome, Rejection};
 use super::document::reconcile_backends;
 use super::events::EventKind;
@@ -32,10 +32,10 @@ use super::model::{BackendState, IdCounters, ServiceState, State};
 const MAX_WEIGHT: u32 = 1000;
 /// The minimum and maximum drain time for a backend that was removed from DNS. The drain time is
 /// the service's idle timeout, clamped to this range.
-const DRAIN_TIME_RANGE_MS: RangeInclusive<u64> = 60_000..=3_600_000;
+const DNS_REMOVAL_DRAIN_RANGE_MS: RangeInclusive<u64> = 60_000..=3_600_000;
 /// The maximum number of backend addresses in each list of an event that reports a change of DNS
 /// records.
-const MAX_LISTED_ENDPOINTS: usize = 5;
+const MAX_ENDPOINTS_IN_EVENT: usize = 5;
 
 /// One backend as DNS describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -118,7 +118,11 @@ impl ServiceState {
     /// If `config` introduces `backend_dns`, the configured backends that it removes become
     /// discovered backends. They serve until DNS replaces them, so that the conversion closes no
     /// connection.
-    pub(super) fn dns_pool_kept_for_config(&self, config: &Service, now: DnsWithdrawal) -> DnsBackendPool {
+    pub(super) fn dns_backends_after_reconfiguration(
+        &self,
+        config: &Service,
+        now: DnsWithdrawal,
+    ) -> DnsBackendPool {
         if config.backend_dns.is_none() {
             return DnsBackendPool::new();
         }
@@ -131,14 +135,14 @@ impl ServiceState {
                 pool.insert(endpoint, DiscoveredBackend { record, withdrawn: (*weight == 0).then_some(now) });
             }
         }
-        let mut taken = UsedNamesAndEndpoints::from_service(config);
+        let mut taken = UsedBackendNamesAndEndpoints::from_service(config);
         pool.retain(|endpoint, _| taken.insert(config, *endpoint));
         pool
     }
 
     /// Sets the service's configuration and backends. The backends from `config` come first,
     /// followed by the discovered backends in `pool`.
-    pub(super) fn put_backends_and_pool(
+    pub(super) fn set_static_and_dns_backends(
         &mut self,
         config: &Service,
         pool: &DnsBackendPool,
@@ -173,12 +177,12 @@ impl ServiceState {
     /// Returns the drain time in ms of a backend that was removed from DNS. A backend that is down
     /// is removed at once, because it has no connections to finish. A disabled backend is kept for
     /// the full time, so that it is still disabled if it returns to DNS.
-    pub(super) fn pool_drain_ms(&self, backend: &BackendState) -> u64 {
+    pub(super) fn dns_removal_drain_ms(&self, backend: &BackendState) -> u64 {
         match self.health(backend) == Health::Down && backend.admin == AdminState::Enabled {
             true => 0,
             false => self
                 .weight_transition_duration_ms()
-                .clamp(*DRAIN_TIME_RANGE_MS.start(), *DRAIN_TIME_RANGE_MS.end()),
+                .clamp(*DNS_REMOVAL_DRAIN_RANGE_MS.start(), *DNS_REMOVAL_DRAIN_RANGE_MS.end()),
         }
     }
 }
@@ -203,13 +207,13 @@ impl State {
         for discovery in pool.values_mut() {
             discovery.withdrawn.get_or_insert(DnsWithdrawal { index: self.index, wall_ms: command.wall_ms });
         }
-        let selected = self.select_pool_records(service, records).records;
+        let selected = self.select_usable_dns_records(service, records).records;
         pool.extend(
             selected
                 .into_iter()
                 .map(|record| (record.endpoint, DiscoveredBackend { record, withdrawn: None })),
         );
-        let changed = self.put_pool(command, first, pool);
+        let changed = self.set_dns_backend_pool(command, first, pool);
         Ok(self.build_command_outcome(changed))
     }
 
@@ -228,13 +232,13 @@ impl State {
         for discovery in expired.filter_map(|b| b.discovery) {
             pool.remove(&discovery.record.endpoint);
         }
-        let changed = self.put_pool(command, first, pool);
+        let changed = self.set_dns_backend_pool(command, first, pool);
         Ok(self.build_command_outcome(changed))
     }
 
     /// Adapts the discovered backends of every service to a new configuration, which may have a
     /// lower `backend_dns_max` or conflict with a discovered backend.
-    pub(super) fn revalidate_pools(&mut self, command: &Command) {
+    pub(super) fn revalidate_dns_backends(&mut self, command: &Command) {
         let now = DnsWithdrawal { index: self.index, wall_ms: command.wall_ms };
         for first in 0..self.services.len() {
             let service = &self.services[first];
@@ -248,7 +252,7 @@ impl State {
                 pool.values_mut().filter(|d| d.withdrawn.is_none()).collect();
             in_dns.sort_by_key(|d| d.record.priority);
             in_dns.into_iter().skip(max_dns_backends(&service.config)).for_each(|d| d.withdrawn = Some(now));
-            self.put_pool(command, first, pool);
+            self.set_dns_backend_pool(command, first, pool);
         }
     }
 
@@ -262,7 +266,7 @@ impl State {
 
     /// Sets the DNS-discovered backends of a service, for all of its VIPs. `first` is the service's
     /// first index in `services`. Returns whether the backends have changed.
-    fn put_pool(&mut self, command: &Command, first: usize, mut pool: DnsBackendPool) -> bool {
+    fn set_dns_backend_pool(&mut self, command: &Command, first: usize, mut pool: DnsBackendPool) -> bool {
         let service = self.services[first].clone();
         let capacity = MAX_BACKENDS_PER_SERVICE.saturating_sub(service.to_config(false).backends.len());
         drop_oldest_withdrawn_backends(&mut pool, capacity.min(2 * max_dns_backends(&service.config)));
@@ -271,10 +275,10 @@ impl State {
             return false;
         }
         let mut ids = self.ids;
-        for at in self.service_index_range_for_vips(first) {
+        for at in self.index_range_of_service(first) {
             self.update_service(at, command.wall_ms, |entry| {
                 let config = entry.to_config(false);
-                entry.put_backends_and_pool(&config, &pool, &mut ids);
+                entry.set_static_and_dns_backends(&config, &pool, &mut ids);
             });
         }
         self.ids = ids;
@@ -282,7 +286,7 @@ impl State {
             command,
             EventKind::Admin,
             &service.config.name,
-            describe_pool_change(&before, &pool),
+            describe_dns_backend_change(&before, &pool),
         );
         true
     }
@@ -297,16 +301,16 @@ fn drop_oldest_withdrawn_backends(pool: &mut DnsBackendPool, limit: usize) {
     }
 }
 
-fn describe_pool_change(before: &DnsBackendPool, after: &DnsBackendPool) -> EventData {
+fn describe_dns_backend_change(before: &DnsBackendPool, after: &DnsBackendPool) -> EventData {
     let in_dns = |pool: &DnsBackendPool, at: &SocketAddr| {
         pool.get(at).filter(|d| d.withdrawn.is_none()).map(|d| d.record)
     };
     let list = |pool: &DnsBackendPool, is_listed: &dyn Fn(&SocketAddr) -> bool| {
         let show = |at: &SocketAddr| if at.port() == 0 { at.ip().to_string() } else { at.to_string() };
         let all: Vec<String> = pool.keys().filter(|at| is_listed(at)).map(show).collect();
-        match all.len().saturating_sub(MAX_LISTED_ENDPOINTS) {
+        match all.len().saturating_sub(MAX_ENDPOINTS_IN_EVENT) {
             0 => all.join(", "),
-            more => format!("{} and {more} more", all[..MAX_LISTED_ENDPOINTS].join(", ")),
+            more => format!("{} and {more} more", all[..MAX_ENDPOINTS_IN_EVENT].join(", ")),
         }
     };
     let both = |at: &SocketAddr| (in_dns(before, at), in_dns(after, at));

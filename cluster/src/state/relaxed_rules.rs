@@ -13,7 +13,7 @@ const MIN_FORMAT_FOR_LOOPBACK_BACKENDS: u8 = 7;
 /// A setting that earlier releases reject, and that is valid now because a validation rule was
 /// relaxed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct NewlyAllowedSetting {
+pub(super) struct SettingOlderReleasesReject {
     /// The replication format of the first release that accepts the setting.
     pub(super) min_replication_format: u8,
     /// The setting's path, with a description.
@@ -22,14 +22,14 @@ pub(super) struct NewlyAllowedSetting {
 
 /// Returns a setting in `services` that earlier releases reject. If there are several, returns the
 /// setting that needs the newest format.
-pub(super) fn latest_newly_allowed_setting(services: &[Service]) -> Option<NewlyAllowedSetting> {
+pub(super) fn setting_needing_newest_format(services: &[Service]) -> Option<SettingOlderReleasesReject> {
     let (since, path) = if services.iter().any(has_loopback_backend) {
         (MIN_FORMAT_FOR_LOOPBACK_BACKENDS, "services[].backends[].address with a loopback address")
     } else if services.iter().any(has_acl_for_family_without_vip) {
         (6, "services[].allow or deny with an address family that no VIP has")
     } else if services.iter().any(|s| !s.mode.is_proxied() && !s.vips.is_empty()) {
         (5, "services[].vips outside mode http")
-    } else if has_client_ca_for_other_hosts(services) {
+    } else if has_conflicting_catchall_client_ca(services) {
         (
             5,
             "services[].http.client_ca in a service without hosts, if another service on the port has a different client_ca",
@@ -37,13 +37,13 @@ pub(super) fn latest_newly_allowed_setting(services: &[Service]) -> Option<Newly
     } else {
         return None;
     };
-    Some(NewlyAllowedSetting { min_replication_format: since, path })
+    Some(SettingOlderReleasesReject { min_replication_format: since, path })
 }
 
 /// Returns the setting of a new backend that earlier releases reject.
-pub(super) fn newly_allowed_backend_setting(backend: &Backend) -> Option<NewlyAllowedSetting> {
+pub(super) fn backend_setting_older_releases_reject(backend: &Backend) -> Option<SettingOlderReleasesReject> {
     let is_loopback = backend.addresses.iter().chain([&backend.address]).any(|address| address.is_loopback());
-    is_loopback.then_some(NewlyAllowedSetting {
+    is_loopback.then_some(SettingOlderReleasesReject {
         min_replication_format: MIN_FORMAT_FOR_LOOPBACK_BACKENDS,
         path: "backend.address with a loopback address",
     })
@@ -74,7 +74,7 @@ fn has_acl_for_family_without_vip(service: &Service) -> bool {
 
 /// Returns whether two services on the same VIP and port have different `client_ca` values, and one
 /// of them is a catch-all service without `hosts`.
-pub(super) fn has_client_ca_for_other_hosts(services: &[Service]) -> bool {
+pub(super) fn has_conflicting_catchall_client_ca(services: &[Service]) -> bool {
     let tls_services = || services.iter().filter_map(|s| Some((s, s.http.as_ref().filter(|http| http.tls)?)));
     let is_own =
         |http: &Http| http.hosts.is_empty() && http.client_ca.is_some() && http.tls_profile.is_some();

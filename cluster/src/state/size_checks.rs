@@ -16,7 +16,7 @@ const MAX_NAME_LEN: usize = 64;
 /// certificate, or of a service with 1000 backends and a sorry page.
 const MAX_CHANGE_LEN: usize = 4 << 20;
 /// The maximum size of an ACME account in bytes, which allows for CA certificates.
-const MAX_ACCOUNT_LEN: usize = 64 << 10;
+const MAX_ACME_ACCOUNT_LEN: usize = 64 << 10;
 
 impl Change {
     /// Checks the names and sizes in the change.
@@ -24,7 +24,7 @@ impl Change {
     /// # Errors
     /// Returns an error for the first name or value that is too long.
     pub fn check_names_and_sizes(&self) -> Result<(), Rejection> {
-        for (field, name) in self.names_to_check() {
+        for (field, name) in self.operator_supplied_names() {
             if name.len() > MAX_NAME_LEN {
                 let start = &name[..name.floor_char_boundary(MAX_NAME_LEN)];
                 let reason =
@@ -58,7 +58,7 @@ impl Change {
     }
 
     /// Returns each name that the operator gave, with the kind of item that it names.
-    fn names_to_check(&self) -> Vec<(&'static str, &str)> {
+    fn operator_supplied_names(&self) -> Vec<(&'static str, &str)> {
         match self {
             Change::ServiceAdd { service } => vec![("service", &service.name)],
             Change::ServiceRemove { service } => vec![("service", service)],
@@ -88,12 +88,12 @@ impl AcmeAccount {
     fn check_size(&self) -> Result<(), Rejection> {
         let contacts: usize = self.contacts.iter().map(String::len).sum();
         let len = self.directory.len() + self.roots.len() + self.sealed.len() + contacts;
-        if len <= MAX_ACCOUNT_LEN {
+        if len <= MAX_ACME_ACCOUNT_LEN {
             return Ok(());
         }
         let reason = format!(
             "the ACME account exceeds the size limit of {} KB; include fewer CA certificates",
-            MAX_ACCOUNT_LEN >> 10
+            MAX_ACME_ACCOUNT_LEN >> 10
         );
         Err(Rejection::Value { field: "account".to_owned(), value: format!("{} KB", len >> 10), reason })
     }
@@ -101,7 +101,7 @@ impl AcmeAccount {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Certificate, MAX_ENCRYPTED_LEN, Receiver};
+    use super::super::{Certificate, MAX_ENCRYPTED_CERTIFICATE_LEN, Receiver};
     use super::*;
 
     #[test]
@@ -131,14 +131,18 @@ mod tests {
             (Change::ServiceRemove { service: long(60 << 20) }, "service"),
             (Change::BackendRemove { service: "a".to_owned(), backend: long(65) }, "backend"),
             (Change::UserRemove { name: "ü".repeat(40) }, "user"),
-            (Change::CertificatePut { certificate: certificate("a", MAX_ENCRYPTED_LEN + 1) }, "certificate"),
+            (
+                Change::CertificatePut { certificate: certificate("a", MAX_ENCRYPTED_CERTIFICATE_LEN + 1) },
+                "certificate",
+            ),
             (Change::AlertPut { receiver }, "receiver"),
             (Change::AcmeAccount { account }, "account"),
         ] {
             let text = change.check_names_and_sizes().unwrap_err().to_string();
             assert!(text.starts_with(field) && text.len() < 300, "{text}");
         }
-        let fits = Change::CertificatePut { certificate: certificate(&long(63), MAX_ENCRYPTED_LEN) };
+        let fits =
+            Change::CertificatePut { certificate: certificate(&long(63), MAX_ENCRYPTED_CERTIFICATE_LEN) };
         assert_eq!(fits.check_names_and_sizes(), Ok(()));
         assert!(fits.check_len(MAX_CHANGE_LEN + 1).is_err());
     }

@@ -84,7 +84,7 @@ impl ServiceState {
 
 /// Multiplies each backend weight by `to / from`, where `from` and `to` are the old and new scale
 /// factors. Returns the weights unchanged if any result would not be an integer.
-pub(super) fn convert_weight_unit(weights: BackendWeights, from: u32, to: u32) -> BackendWeights {
+pub(super) fn rescale_backend_weights(weights: BackendWeights, from: u32, to: u32) -> BackendWeights {
     if from == to || weights.values().any(|w| !(w * to).is_multiple_of(from)) {
         return weights;
     }

@@ -16,12 +16,12 @@ impl State {
         let documents =
             self.history.iter().map(|r| &r.document).chain(self.pending.iter().map(|p| &p.previous));
         let settings =
-            documents.filter_map(|document| relaxed_rules::latest_newly_allowed_setting(&document.services));
+            documents.filter_map(|document| relaxed_rules::setting_needing_newest_format(&document.services));
         let least = settings
             .map(|setting| setting.min_replication_format)
             .max()
             .unwrap_or(formats::FIRST_REPLICATION_FORMAT);
-        out[0] = formats::STATE_KEYS_BY_FORMAT.lowest_format_for(&out[1..]).max(least);
+        out[0] = formats::STATE_KEYS_BY_FORMAT.min_format_version_for_json(&out[1..]).max(least);
         out
     }
 
@@ -30,7 +30,7 @@ impl State {
     /// # Errors
     /// Fails if the data has a newer format or is damaged.
     pub fn decode(data: &[u8]) -> Result<State, DecodeError> {
-        let json = formats::strip_format_byte(data)?;
+        let json = formats::strip_format_version_byte(data)?;
         let state: State = serde_json::from_slice(json).map_err(|e| DecodeError::Damaged(e.to_string()))?;
         if state.ids < state.highest_ids() {
             return Err(DecodeError::Damaged(

@@ -18,7 +18,7 @@ impl State {
     /// Panics if `term` is not greater than the previous timeline.
     pub(crate) fn enter_standalone(&mut self, term: u64, me: Member, who: &str, wall_ms: u64) {
         assert!(term > self.timeline, "timeline {term} after {}", self.timeline);
-        self.skip_empty_log_entry(timeline::timeline_start_log_index(term).max(self.index + 1));
+        self.advance_past_empty_log_entry(timeline::timeline_start_log_index(term).max(self.index + 1));
         self.timeline = term;
         let node = me.node.id;
         self.solo = Some(StandalonePeriod {
@@ -111,7 +111,7 @@ mod tests {
         Member { raft_id, node, voter }
     }
 
-    fn two_node_state() -> State {
+    fn two_node_cluster_state() -> State {
         let mut state = State::default();
         let document = crate::state::tests::three_backend_document();
         let apply = Change::Apply { document, if_revision: None, confirm_within_ms: None };
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn standalone_mode_starts_with_one_voter_no_other_owners_and_higher_counters() {
-        let mut state = two_node_state();
+        let mut state = two_node_cluster_state();
         state.enter_standalone(8, member(1, 0x2_0001, true), AUTOMATIC_CHANGE_AUTHOR, 77);
         assert_eq!((state.timeline, state.index), (8, 8 << 32));
         assert!(state.groups.iter().all(|g| g.owner.is_none() && g.epoch >= 8 << 12));
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn standalone_mode_ends_when_the_peer_votes_again() {
-        let mut state = two_node_state();
+        let mut state = two_node_cluster_state();
         state.enter_standalone(8, member(1, 0x2_0001, true), AUTOMATIC_CHANGE_AUTHOR, 77);
         let own = |change| Command::from_leader(0, change);
         let next = |state: &State| state.index + 1;
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn only_operator_changes_mark_the_standalone_period_as_modified() {
-        let mut state = two_node_state();
+        let mut state = two_node_cluster_state();
         state.enter_standalone(9, member(2, 0x2_0002, true), "operator", 77);
         let group = state.groups[0].id;
         let epoch = state.groups[0].epoch + 1;

@@ -120,7 +120,7 @@ impl TestStateMachine {
         let web = self.web_service();
         web.backends
             .iter()
-            .map(|b| (b.config.name.as_str(), web.weight(b), web.weight_before_transition(b)))
+            .map(|b| (b.config.name.as_str(), web.weight(b), web.weight_in_previous_maglev_table(b)))
             .collect()
     }
 

@@ -35,7 +35,7 @@ enum TimerKey {
 
 /// The changes whose timers have expired, and the time at which to check the timers again.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct DueChanges {
+pub struct ExpiredTimerChanges {
     /// The changes that the leader should propose now. Other nodes ignore them.
     pub changes: Vec<Change>,
     /// The next time at which a change may be due. It is `None` if no timer is running.
@@ -46,7 +46,7 @@ pub struct DueChanges {
 /// node may become the leader.
 #[derive(Clone, Debug, Default)]
 pub struct Timers {
-    running_by_key: BTreeMap<TimerKey, TimerState>,
+    running_timers: BTreeMap<TimerKey, TimerState>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +61,7 @@ impl Timers {
         Self::default()
     }
 
-    /// Updates the timers from the state. Call this after every state change and at [`DueChanges::next_due_at`].
+    /// Updates the timers from the state. Call this after every state change and at [`ExpiredTimerChanges::next_due_at`].
     ///
     /// If the state came from disk or from a snapshot, `restored_wall_ms` is the current wall-clock
     /// time, and new timers are backdated. Otherwise it is `None`, and new timers start now.
@@ -70,20 +70,20 @@ impl Timers {
         state: &State,
         now: Instant,
         restored_wall_ms: Option<u64>,
-    ) -> DueChanges {
+    ) -> ExpiredTimerChanges {
         let current = active_timers(state);
         let keys: BTreeSet<TimerKey> = current.iter().map(|run| run.key).collect();
-        self.running_by_key.retain(|key, _| keys.contains(key));
-        let mut due = DueChanges::default();
+        self.running_timers.retain(|key, _| keys.contains(key));
+        let mut due = ExpiredTimerChanges::default();
         for TimerSpec {
             key,
             started_at_unix_ms: since_ms,
             duration_ms: timer_ms,
-            must_not_fire_yet: blocked,
+            is_firing_postponed: blocked,
             change_on_expiry: change,
         } in current
         {
-            let run = self.running_by_key.entry(key).or_insert_with(|| {
+            let run = self.running_timers.entry(key).or_insert_with(|| {
                 let passed_ms = restored_wall_ms.map_or(0, |wall_ms| wall_ms.saturating_sub(since_ms));
                 TimerState {
                     due_at: now.saturating_add(Duration::from_millis(timer_ms.saturating_sub(passed_ms))),
@@ -110,7 +110,7 @@ impl Timers {
     /// Returns the time until a backend's drain deadline, or `None` if it has no deadline.
     pub fn drain_time_left(&self, state: &State, backend: BackendId, now: Instant) -> Option<Duration> {
         let drain = state.backend(backend)?.1.drain?;
-        self.running_by_key
+        self.running_timers
             .get(&TimerKey::Drain(backend, drain.started_index))
             .map(|run| run.due_at.duration_since(now))
     }
@@ -128,7 +128,7 @@ struct TimerSpec {
     duration_ms: u64,
     /// Whether firing is postponed. The timer keeps counting, but proposes no change while this is
     /// true.
-    must_not_fire_yet: bool,
+    is_firing_postponed: bool,
     /// The change to propose when the timer fires.
     change_on_expiry: Change,
 }
@@ -140,7 +140,7 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
             key: TimerKey::Confirm(p.started_index),
             started_at_unix_ms: p.started_ms,
             duration_ms: p.within_ms,
-            must_not_fire_yet: false,
+            is_firing_postponed: false,
             change_on_expiry: Change::Rollback { revision: p.revision },
         });
     }
@@ -160,7 +160,7 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
                 key: TimerKey::Drain(backend.id, drain.started_index),
                 started_at_unix_ms: drain.started_ms,
                 duration_ms: timer_ms,
-                must_not_fire_yet: false,
+                is_firing_postponed: false,
                 change_on_expiry: Change::DrainExpired {
                     backend: backend.id,
                     started_index: drain.started_index,
@@ -168,7 +168,7 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
             });
         }
         if service.config.backend_dns.is_some() && !service.is_further {
-            out.extend(pool_drain_timers(service));
+            out.extend(dns_removal_drain_timers(service));
         }
         if let Some(timer_ms) = service.slow_start_step_ms() {
             let starts: BTreeMap<_, _> = service
@@ -180,7 +180,7 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
                 key: TimerKey::SlowStart(service.id, started_index, shares),
                 started_at_unix_ms: since_ms,
                 duration_ms: timer_ms,
-                must_not_fire_yet: false,
+                is_firing_postponed: false,
                 change_on_expiry: Change::SlowStart { service: service.id, started_index, shares },
             }));
         }
@@ -189,7 +189,7 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
                 key: TimerKey::TransitionEnd(service.id, t.changed_index),
                 started_at_unix_ms: t.changed_ms,
                 duration_ms: service.weight_transition_duration_ms(),
-                must_not_fire_yet: deadline_open,
+                is_firing_postponed: deadline_open,
                 change_on_expiry: Change::Settle { service: service.id, changed_index: t.changed_index },
             });
         }
@@ -199,18 +199,18 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
 
 /// Returns one timer for each set of backends that left DNS together and have the same drain
 /// duration.
-fn pool_drain_timers(service: &ServiceState) -> impl Iterator<Item = TimerSpec> {
+fn dns_removal_drain_timers(service: &ServiceState) -> impl Iterator<Item = TimerSpec> {
     let mut sets: BTreeMap<_, Vec<BackendId>> = BTreeMap::new();
     for backend in service.configured_backends() {
         if let Some(withdrawal) = backend.discovery.and_then(|d| d.withdrawn) {
-            sets.entry((withdrawal, service.pool_drain_ms(backend))).or_default().push(backend.id);
+            sets.entry((withdrawal, service.dns_removal_drain_ms(backend))).or_default().push(backend.id);
         }
     }
     sets.into_iter().map(move |((withdrawal, timer_ms), backends)| TimerSpec {
         key: TimerKey::PoolDrain(service.id, withdrawal.index, timer_ms),
         started_at_unix_ms: withdrawal.wall_ms,
         duration_ms: timer_ms,
-        must_not_fire_yet: false,
+        is_firing_postponed: false,
         change_on_expiry: Change::PoolDrainExpired { service: service.id, backends },
     })
 }

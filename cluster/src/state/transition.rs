@@ -25,7 +25,7 @@ impl ServiceState {
 
     /// Works like [`ServiceState::update_weight_transition`], but also handles a change of the
     /// Maglev hash key. `renumbered` is true if the table has switched between hashing backend
-    /// addresses and backend IDs ([`ServiceState::tables_keyed_by_address`]).
+    /// addresses and backend IDs ([`ServiceState::maglev_tables_hash_backend_address`]).
     pub(super) fn update_maglev_table_transition(
         &mut self,
         before: &BackendWeights,
@@ -34,7 +34,7 @@ impl ServiceState {
         wall_ms: u64,
     ) {
         self.begin_slow_starts(before, index, wall_ms);
-        let needs_none = before.is_empty() || self.needs_no_weight_transition();
+        let needs_none = before.is_empty() || self.is_untracked_udp_service();
         if self.eligible_weights() != *before || renumbered {
             match &mut self.transition {
                 Some(t) => {
@@ -61,7 +61,7 @@ impl ServiceState {
                 }
             }
         }
-        if self.transition.is_none() || self.needs_no_weight_transition() {
+        if self.transition.is_none() || self.is_untracked_udp_service() {
             self.finish_weight_transition();
         }
         self.prune_removed_backends();
@@ -80,7 +80,7 @@ impl ServiceState {
 
     /// Returns whether new backend weights can apply to all flows at once. This is true for a UDP
     /// service that does not track its flows.
-    fn needs_no_weight_transition(&self) -> bool {
+    fn is_untracked_udp_service(&self) -> bool {
         self.config.protocol == Protocol::Udp && self.config.udp_flows != UdpFlows::Table
     }
 

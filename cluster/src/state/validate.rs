@@ -53,7 +53,7 @@ pub const MAX_CLIENT_NETWORKS: usize = 1000;
 /// and a terminal column.
 const MAX_NAME_LEN: usize = 63;
 /// The maximum length of a health check's request path and Host header.
-const MAX_CHECK_TEXT_LEN: usize = 1024;
+const MAX_CHECK_PATH_HOST_LEN: usize = 1024;
 /// The maximum backend weight. With higher weights, one unit of the mean backend weight would
 /// correspond to fewer than 100 Maglev table slots.
 const MAX_WEIGHT: u32 = 1000;
@@ -69,7 +69,7 @@ const SENSITIVE_KEYS: [&str; 7] =
 pub struct ValidationContext {
     group_addresses: Vec<(String, Vec<IpAddr>)>,
     group_owners: BTreeMap<String, NodeId>,
-    addresses_held_by_nodes: Vec<(IpAddr, NodeId)>,
+    reserved_addresses_with_former_owner: Vec<(IpAddr, NodeId)>,
     node_names: BTreeMap<NodeId, String>,
     local_subnets: Option<Vec<(IpAddr, u8)>>,
     machine_addresses: Vec<(IpAddr, String)>,
@@ -92,7 +92,7 @@ impl ValidationContext {
                 .iter()
                 .filter_map(|g| Some((g.config.name.clone(), g.owner?)))
                 .collect(),
-            addresses_held_by_nodes: state.held.iter().map(|h| (h.address, h.node)).collect(),
+            reserved_addresses_with_former_owner: state.held.iter().map(|h| (h.address, h.node)).collect(),
             node_names: state.members.iter().map(|m| (m.node.id, m.node.name.clone())).collect(),
             local_subnets: None,
             machine_addresses: Vec::new(),
@@ -144,7 +144,7 @@ pub fn validate(
         document: &document,
         original_service_indexes: places,
         context,
-        applied_groups_by_address: applied,
+        current_vip_groups_by_address: applied,
         problems,
         warnings,
     };
@@ -154,14 +154,14 @@ pub fn validate(
         Validator::check_services,
         Validator::check_http_services,
         Validator::check_tcp_services,
-        Validator::check_shared_transparent_backends,
+        Validator::reject_shared_transparent_backends,
         Validator::check_port_ranges,
         Validator::check_local_delivery,
         Validator::check_tracked_checks,
     ];
     for check in checks {
         check(&mut v);
-        if v.is_at_problem_limit() {
+        if v.has_reached_error_limit() {
             let reason = format!("validation stopped after {MAX_PROBLEMS} errors");
             v.problems.push(new_problem("configuration", "", reason, "fix the errors above and try again"));
             break;
@@ -263,7 +263,7 @@ struct Validator<'a> {
     original_service_indexes: Vec<usize>,
     context: &'a ValidationContext,
     /// For each address, the groups that contain it in the active configuration.
-    applied_groups_by_address: BTreeMap<IpAddr, Vec<&'a str>>,
+    current_vip_groups_by_address: BTreeMap<IpAddr, Vec<&'a str>>,
     problems: Vec<ConfigProblem>,
     warnings: Vec<FieldWarning>,
 }
@@ -299,7 +299,7 @@ impl Validator<'_> {
         reason: impl Into<String>,
         action: impl Into<String>,
     ) {
-        if self.is_at_problem_limit() {
+        if self.has_reached_error_limit() {
             return;
         }
         let mut found = new_problem(path, value, reason, action);
@@ -321,13 +321,13 @@ impl Validator<'_> {
     }
 
     /// Returns whether the error list has reached its limit, so that validation can stop.
-    fn is_at_problem_limit(&self) -> bool {
+    fn has_reached_error_limit(&self) -> bool {
         self.problems.len() >= MAX_PROBLEMS
     }
 
     /// Returns whether service `i` is a copy of the preceding service, made for one of its
     /// additional VIPs.
-    fn is_service_copy_for_extra_vip(&self, i: usize) -> bool {
+    fn is_additional_vip_entry(&self, i: usize) -> bool {
         i > 0 && self.original_service_indexes[i] == self.original_service_indexes[i - 1]
     }
 

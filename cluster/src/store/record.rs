@@ -17,7 +17,7 @@ pub(super) const ENTRY_KEY_PREFIX: &[u8] = b"e/";
 /// The maximum size of one piece of a Raft log entry. The sled database keeps up to 16 values in a
 /// tree leaf, and moves leaves above 128 KiB into separate files. Those files need an extra fsync
 /// and are rarely removed. Earlier releases wrote pieces of 16 KiB.
-pub(super) const MAX_LOG_ENTRY_PIECE_LEN: usize = 7 << 10;
+pub(super) const MAX_LOG_ENTRY_FRAGMENT_LEN: usize = 7 << 10;
 
 /// Returns the database key for part number `piece` of the Raft log entry at `index`. Large entries
 /// are split across several keys, which sort by log index and then by part number.
@@ -64,11 +64,11 @@ pub(super) fn checksum(key: &[u8], payload: &[u8]) -> u32 {
 /// more pieces follow.
 pub(super) fn split_log_entry(entry: &Entry) -> Vec<Vec<u8>> {
     let bytes = entry.encode_to_vec();
-    let count = bytes.len().div_ceil(MAX_LOG_ENTRY_PIECE_LEN).max(1);
+    let count = bytes.len().div_ceil(MAX_LOG_ENTRY_FRAGMENT_LEN).max(1);
     (0..count)
         .map(|i| {
             let piece =
-                &bytes[i * MAX_LOG_ENTRY_PIECE_LEN..bytes.len().min((i + 1) * MAX_LOG_ENTRY_PIECE_LEN)];
+                &bytes[i * MAX_LOG_ENTRY_FRAGMENT_LEN..bytes.len().min((i + 1) * MAX_LOG_ENTRY_FRAGMENT_LEN)];
             [&[u8::from(i + 1 < count)][..], piece].concat()
         })
         .collect()

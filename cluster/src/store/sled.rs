@@ -80,7 +80,7 @@ pub struct SledStore {
     pieces_per_log_entry: std::collections::VecDeque<(u64, u32)>,
     /// Number of the current snapshot file, or 0 before the first snapshot.
     snapshot_file_number: u64,
-    synced_blobs: BTreeSet<std::ffi::OsString>,
+    fsynced_sled_blob_files: BTreeSet<std::ffi::OsString>,
     restored_state: Option<RestoredStore>,
     /// Sequence number of the latest write.
     last_write_seq: u64,
@@ -116,7 +116,7 @@ pub fn open(data_dir: &Path) -> Result<OpenedStore, StoreError> {
     let lock = lock_data_dir(data_dir)?;
     let mut set_aside = find_quarantined_stores(data_dir);
     let dir = data_dir.join("store");
-    let reason = match open_catching_panics(data_dir, &dir) {
+    let reason = match open_store_catching_panics(data_dir, &dir) {
         Ok(parts) => {
             return Ok(OpenedStore {
                 store: parts.into_store(data_dir, lock),
@@ -139,7 +139,7 @@ pub fn open(data_dir: &Path) -> Result<OpenedStore, StoreError> {
     fs::rename(&dir, &path).map_err(|e| failed("failed to move the corrupt store aside", e))?;
     sync_dir(data_dir).map_err(|e| failed("failed to move the corrupt store aside", e))?;
     set_aside.push(QuarantinedStore { path, reason });
-    let parts = open_catching_panics(data_dir, &dir)?;
+    let parts = open_store_catching_panics(data_dir, &dir)?;
     Ok(OpenedStore { store: parts.into_store(data_dir, lock), quarantined_stores: set_aside })
 }
 
@@ -186,7 +186,7 @@ fn find_quarantined_stores(data_dir: &Path) -> Vec<QuarantinedStore> {
 }
 
 /// The components of a store that has been opened and verified.
-struct StoreParts {
+struct VerifiedStoreComponents {
     store_dir: PathBuf,
     db: sled::Db,
     db_file: File,
@@ -197,9 +197,9 @@ struct StoreParts {
     restored_state: Option<RestoredStore>,
 }
 
-impl StoreParts {
+impl VerifiedStoreComponents {
     fn into_store(self, data_dir: &Path, lock: Flock<File>) -> SledStore {
-        let StoreParts {
+        let VerifiedStoreComponents {
             store_dir: dir,
             db,
             db_file,
@@ -221,7 +221,7 @@ impl StoreParts {
             db_file,
             pieces_per_log_entry: pieces,
             snapshot_file_number: snapshot_number,
-            synced_blobs: BTreeSet::new(),
+            fsynced_sled_blob_files: BTreeSet::new(),
             restored_state: restored,
             last_write_seq: sequence,
             last_write_seq_file: written,
@@ -233,9 +233,9 @@ impl StoreParts {
 
 /// Opens or creates the store and reads all of it. sled may panic on corrupt files, so a panic is
 /// reported as corruption.
-fn open_catching_panics(data_dir: &Path, dir: &Path) -> Result<StoreParts, StoreError> {
+fn open_store_catching_panics(data_dir: &Path, dir: &Path) -> Result<VerifiedStoreComponents, StoreError> {
     let damaged = |reason: String| StoreError::Damaged { path: data_dir.to_owned(), reason };
-    match catch_unwind(AssertUnwindSafe(|| open_store_parts(data_dir, dir))) {
+    match catch_unwind(AssertUnwindSafe(|| open_and_verify_store_components(data_dir, dir))) {
         Ok(result) => result,
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -245,7 +245,10 @@ fn open_catching_panics(data_dir: &Path, dir: &Path) -> Result<StoreParts, Store
     }
 }
 
-fn open_store_parts(data_dir: &Path, dir: &Path) -> Result<StoreParts, StoreError> {
+fn open_and_verify_store_components(
+    data_dir: &Path,
+    dir: &Path,
+) -> Result<VerifiedStoreComponents, StoreError> {
     let io = |doing| move |e: io::Error| io_error(data_dir, doing, &e);
     let damaged = |reason: String| StoreError::Damaged { path: data_dir.to_owned(), reason };
     let is_new = !dir.exists();
@@ -278,7 +281,7 @@ fn open_store_parts(data_dir: &Path, dir: &Path) -> Result<StoreParts, StoreErro
             let _ = sync_dir(parent);
         }
     }
-    let mut parts = StoreParts {
+    let mut parts = VerifiedStoreComponents {
         store_dir: dir.to_owned(),
         db,
         db_file,
@@ -323,7 +326,7 @@ fn remove_unfinished_snapshots(log_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-impl StoreParts {
+impl VerifiedStoreComponents {
     /// Reads and verifies the whole store.
     fn read_and_verify(&mut self) -> Result<(), String> {
         let entries = self.read_entries()?;
@@ -548,18 +551,18 @@ impl SledStore {
         let data_dir = self.data_dir.clone();
         self.db.flush().map_err(|e| sled_error(&data_dir, "writing the log", &e))?;
         let number = record::with_checksum(WRITE_SEQUENCE_KEY, &self.last_write_seq.to_be_bytes());
-        self.sync_blobs()
+        self.fsync_sled_blob_files()
             .and_then(|()| self.db_file.sync_data())
             .and_then(|()| self.last_write_seq_file.write_all_at(&number, 0))
             .map_err(|e| io_error(&data_dir, "syncing the log", &e))
     }
 
-    fn sync_blobs(&mut self) -> io::Result<()> {
+    fn fsync_sled_blob_files(&mut self) -> io::Result<()> {
         let dir = self.store_dir.join("log").join("blobs");
         let mut present = BTreeSet::new();
         for blob in fs::read_dir(&dir)? {
             let name = blob?.file_name();
-            if !self.synced_blobs.contains(&name) {
+            if !self.fsynced_sled_blob_files.contains(&name) {
                 match File::open(dir.join(&name)) {
                     Ok(file) => file.sync_all()?,
                     // A missing file is not an error, because sled removes blob files in the
@@ -570,10 +573,10 @@ impl SledStore {
             }
             present.insert(name);
         }
-        if present.iter().any(|name| !self.synced_blobs.contains(name)) {
+        if present.iter().any(|name| !self.fsynced_sled_blob_files.contains(name)) {
             sync_dir(&dir)?;
         }
-        self.synced_blobs = present;
+        self.fsynced_sled_blob_files = present;
         Ok(())
     }
 

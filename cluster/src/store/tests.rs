@@ -37,7 +37,7 @@ fn initial_write() -> StoreWrite {
     }
 }
 
-fn write_appending_entries(entries: Vec<Entry>) -> StoreWrite {
+fn log_append_write(entries: Vec<Entry>) -> StoreWrite {
     StoreWrite { entries, must_fsync: true, ..StoreWrite::default() }
 }
 
@@ -67,7 +67,7 @@ fn erased_store_is_empty_and_reusable() {
     let forget = StoreWrite { erase_store: true, must_fsync: true, ..StoreWrite::default() };
     for write in [
         initial_write(),
-        write_appending_entries(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100_000)]),
+        log_append_write(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100_000)]),
         forget,
     ] {
         disk.write(&write).expect("writes");
@@ -96,7 +96,7 @@ fn store_from_newer_release_is_rejected_and_unchanged() {
         data: vec![formats::NEWEST_REPLICATION_FORMAT + 1, b'{', b'}'],
         ..Entry::default()
     };
-    store.write(&write_appending_entries(vec![newer.clone()])).expect("writes");
+    store.write(&log_append_write(vec![newer.clone()])).expect("writes");
     drop(store);
     fs::write(dir.path().join("store/release"), "9.8.7\n").expect("writes");
     let wrote = format!("komainu 9.8.7 wrote it in format {}", formats::NEWEST_REPLICATION_FORMAT + 1);
@@ -114,10 +114,7 @@ fn store_from_newer_release_is_rejected_and_unchanged() {
     // If this release can read the store, it records its own version.
     let mut store = open(dir.path()).expect("opens").store;
     store
-        .write(&write_appending_entries(vec![Entry {
-            data: vec![formats::NEWEST_REPLICATION_FORMAT],
-            ..newer
-        }]))
+        .write(&log_append_write(vec![Entry { data: vec![formats::NEWEST_REPLICATION_FORMAT], ..newer }]))
         .expect("writes");
     drop(store);
     let (_store, restored) = reopen_store(dir.path());
@@ -133,7 +130,7 @@ fn interrupted_startup_loses_no_data() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = open(dir.path()).expect("opens").store;
     store.write(&initial_write()).expect("writes");
-    store.write(&write_appending_entries(vec![test_log_entry(1, 1, 10)])).expect("writes");
+    store.write(&log_append_write(vec![test_log_entry(1, 1, 10)])).expect("writes");
     drop(store);
     let log = dir.path().join("store/log");
     for unfinished in [&b""[..], b"half of a snapshot"] {
@@ -156,11 +153,11 @@ fn large_entries_leave_no_blob_files() {
     for index in 1..=20_u64 {
         let write = StoreWrite {
             delete_log_through_index: index.saturating_sub(5),
-            ..write_appending_entries(vec![test_log_entry(index, 1, 300_000)])
+            ..log_append_write(vec![test_log_entry(index, 1, 300_000)])
         };
         store.write(&StoreWrite { must_fsync: false, ..write }).expect("writes");
     }
-    store.write(&write_appending_entries(vec![test_log_entry(21, 1, 1)])).expect("writes");
+    store.write(&log_append_write(vec![test_log_entry(21, 1, 1)])).expect("writes");
     assert_eq!(fs::read_dir(dir.path().join("store/log/blobs")).expect("the path exists").count(), 0);
 }
 
@@ -189,7 +186,7 @@ fn writes_survive_a_restart() {
     let mut store = open(dir.path()).expect("opens").store;
     store.write(&initial_write()).expect("writes");
     store
-        .write(&write_appending_entries(vec![
+        .write(&log_append_write(vec![
             test_log_entry(1, 1, 10),
             test_log_entry(2, 1, 100_000),
             test_log_entry(3, 1, 0),
@@ -207,7 +204,7 @@ fn writes_survive_a_restart() {
         vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100_000), test_log_entry(3, 1, 0)]
     );
     // New Raft log entries replace the conflicting end of the log, even if they are shorter.
-    store.write(&write_appending_entries(vec![test_log_entry(2, 2, 1)])).expect("writes");
+    store.write(&log_append_write(vec![test_log_entry(2, 2, 1)])).expect("writes");
     drop(store);
     let (mut store, restored) = reopen_store(dir.path());
     assert_eq!(restored.entries, vec![test_log_entry(1, 1, 10), test_log_entry(2, 2, 1)]);
@@ -288,7 +285,7 @@ fn a_damaged_store_is_set_aside_and_never_deleted() {
         let mut store = open(dir.path()).expect("opens").store;
         store.write(&initial_write()).expect("writes");
         store
-            .write(&write_appending_entries(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 1000)]))
+            .write(&log_append_write(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 1000)]))
             .expect("writes");
         store
             .write(&StoreWrite {
@@ -320,7 +317,7 @@ fn files_after_crash() -> (Vec<(PathBuf, Vec<u8>)>, RestoredStore) {
     let mut store = open(dir.path()).expect("opens").store;
     store.write(&initial_write()).expect("writes");
     store
-        .write(&write_appending_entries(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100)]))
+        .write(&log_append_write(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100)]))
         .expect("writes");
     store
         .write(&StoreWrite { hard_state: new_hard_state(2, 7, 1), must_fsync: true, ..StoreWrite::default() })
@@ -331,7 +328,7 @@ fn files_after_crash() -> (Vec<(PathBuf, Vec<u8>)>, RestoredStore) {
         ..StoreWrite::default()
     };
     store.write(&StoreWrite { hard_state: new_hard_state(2, 7, 2), ..compact }).expect("writes");
-    store.write(&write_appending_entries(vec![test_log_entry(3, 2, 50)])).expect("writes");
+    store.write(&log_append_write(vec![test_log_entry(3, 2, 50)])).expect("writes");
     let mut files = Vec::new();
     let mut directories = vec![dir.path().join("store")];
     while let Some(directory) = directories.pop() {
@@ -415,9 +412,9 @@ fn store_rejects_writes_after_a_failure() {
     let mut store = MemoryStore::new();
     store.write(&initial_write()).expect("writes");
     store.fail_next_write("disk full");
-    assert!(store.write(&write_appending_entries(vec![test_log_entry(1, 1, 1)])).is_err());
+    assert!(store.write(&log_append_write(vec![test_log_entry(1, 1, 1)])).is_err());
     assert!(matches!(
-        store.write(&write_appending_entries(vec![test_log_entry(1, 1, 1)])),
+        store.write(&log_append_write(vec![test_log_entry(1, 1, 1)])),
         Err(StoreError::EarlierWriteFailed(_))
     ));
     store.restart();
@@ -428,9 +425,9 @@ fn store_rejects_writes_after_a_failure() {
 fn memory_store_loses_only_unsynced_writes() {
     let mut store = MemoryStore::new();
     store.write(&initial_write()).expect("writes");
-    store.write(&write_appending_entries(vec![test_log_entry(1, 1, 1)])).expect("writes");
+    store.write(&log_append_write(vec![test_log_entry(1, 1, 1)])).expect("writes");
     store
-        .write(&StoreWrite { must_fsync: false, ..write_appending_entries(vec![test_log_entry(2, 1, 1)]) })
+        .write(&StoreWrite { must_fsync: false, ..log_append_write(vec![test_log_entry(2, 1, 1)]) })
         .expect("writes");
     store.discard_unsynced_writes();
     assert_eq!(indexes_and_terms(&store.load().expect("loads").expect("is not empty")), vec![(1, 1)]);
@@ -473,7 +470,7 @@ proptest! {
                     term += u64::from(back > 0);
                     let from = last.saturating_sub(back).max(snap) + 1;
                     last = from + count - 1;
-                    write_appending_entries((from..=last).map(|i| test_log_entry(i, term, len)).collect())
+                    log_append_write((from..=last).map(|i| test_log_entry(i, term, len)).collect())
                 }
                 StoreOperation::Compact { entries_to_keep: keep } => {
                     snap = last;
@@ -519,7 +516,7 @@ fn writer() {
     loop {
         let from = last + 1;
         last += 1 + last % 3;
-        let mut write = write_appending_entries(
+        let mut write = log_append_write(
             (from..=last).map(|i| test_log_entry(i, 1, (i as usize * 37) % 40_000)).collect(),
         );
         write.hard_state = new_hard_state(last, last, 0);

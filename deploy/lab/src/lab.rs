@@ -204,7 +204,7 @@ impl Lab {
     ///
     /// # Errors
     /// Fails if the kernel rejects the request, e.g. because the interface still exists.
-    pub fn insert_interface(&mut self, host: &str, segment: &str) -> Result<()> {
+    pub fn restore_removed_interface(&mut self, host: &str, segment: &str) -> Result<()> {
         let ns = self.host(host).network_namespace.clone();
         let old = self.host(host).interface_on_segment(segment).clone();
         let port = format!("{host}.{segment}");

@@ -163,7 +163,7 @@ pub(crate) fn spawn_in_namespace(ns: Option<&Namespace>, mut command: Command) -
             Ok(())
         });
     }
-    spawn_on_parent_thread(command)
+    spawn_from_long_lived_thread(command)
 }
 
 type SpawnRequest = (Command, Sender<std::io::Result<Child>>);
@@ -171,7 +171,7 @@ type SpawnRequest = (Command, Sender<std::io::Result<Child>>);
 /// Forks on a dedicated thread that lives as long as the process. The kernel sends the parent-death
 /// signal when the forking *thread* exits (prctl(2)), and a test's thread may exit long before its
 /// lab is dropped.
-fn spawn_on_parent_thread(command: Command) -> std::io::Result<Child> {
+fn spawn_from_long_lived_thread(command: Command) -> std::io::Result<Child> {
     static SPAWN_REQUEST_SENDER: OnceLock<Mutex<Sender<SpawnRequest>>> = OnceLock::new();
     let parent = SPAWN_REQUEST_SENDER.get_or_init(|| {
         let (tx, rx) = channel::<SpawnRequest>();

@@ -133,7 +133,7 @@ pub mod addr {
 
     /// Returns the host part of the IP addresses of node `id`. It is the same on the service,
     /// cluster and inside networks.
-    pub const fn node_host_number(id: u8) -> u8 {
+    pub const fn node_ip_host_part(id: u8) -> u8 {
         // Skip the numbers used by the VIP monitor, the client and the backends.
         if id < 8 { 1 + id } else { 32 + id }
     }
@@ -244,7 +244,7 @@ impl StandardTopology {
             });
         }
         for id in 1..=self.balancer_count {
-            let number = addr::node_host_number(id);
+            let number = addr::node_ip_host_part(id);
             let mut links = vec![
                 dual_stack_link(SERVICE_SEGMENT, 0, addr::service_segment_addresses(number)),
                 dual_stack_link(CLUSTER_SEGMENT, 2, addr::cluster_segment_addresses(number)),
@@ -260,7 +260,7 @@ impl StandardTopology {
             });
         }
         if self.has_witness {
-            let number = addr::node_host_number(self.balancer_count + 1);
+            let number = addr::node_ip_host_part(self.balancer_count + 1);
             t.hosts.push(HostSpec {
                 name: "wit".into(),
                 links: vec![dual_stack_link(CLUSTER_SEGMENT, 2, addr::cluster_segment_addresses(number))],

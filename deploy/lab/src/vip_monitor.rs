@@ -71,7 +71,7 @@ pub struct VipClaim {
 
 /// A period in which two hosts claimed the same VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClaimOverlap {
+pub struct SplitBrainPeriod {
     /// The VIP that both hosts claimed.
     pub vip: IpAddr,
     /// The time at which the second host first claimed the VIP.
@@ -187,7 +187,7 @@ impl VipMonitor {
     }
 
     /// Returns the hosts that claimed `vip` at or after `since`.
-    pub fn claimants_since(&self, vip: IpAddr, since: Instant) -> BTreeSet<String> {
+    pub fn hosts_claiming_vip_since(&self, vip: IpAddr, since: Instant) -> BTreeSet<String> {
         let log = self.claim_log.lock().unwrap_or_else(PoisonError::into_inner);
         // Claims are recorded in almost chronological order.
         let recent =
@@ -226,16 +226,16 @@ pub struct VipClaimLog {
 
 impl VipClaimLog {
     /// Returns the periods in which two hosts claimed the same VIP.
-    pub fn split_brain_periods(&self) -> Vec<ClaimOverlap> {
+    pub fn split_brain_periods(&self) -> Vec<SplitBrainPeriod> {
         let mut by_vip: BTreeMap<IpAddr, Vec<&VipClaim>> = BTreeMap::new();
         for claim in &self.claims {
             by_vip.entry(claim.vip).or_default().push(claim);
         }
-        by_vip.values().flat_map(|claims| overlaps_for_vip(claims)).collect()
+        by_vip.values().flat_map(|claims| split_brain_periods_for_vip(claims)).collect()
     }
 
     /// Returns the total time in which two hosts claimed the same VIP, rounded up to milliseconds.
-    pub fn total_overlap_ms(&self) -> u64 {
+    pub fn total_split_brain_ms(&self) -> u64 {
         let total: Duration = self.split_brain_periods().iter().map(|o| o.ended_at - o.started_at).sum();
         total.as_micros().div_ceil(1000) as u64
     }
@@ -261,13 +261,13 @@ impl VipClaimLog {
                 ))
                 .collect::<Vec<_>>()
                 .join("\n"),
-            self.format_claims_near_time(overlaps[0].started_at, Duration::from_millis(100))
+            self.format_vip_claims_around(overlaps[0].started_at, Duration::from_millis(100))
         );
     }
 
     /// Formats the recorded ARP and NDP frames that claimed a VIP between `at - reach` and `at +
     /// reach`, one per line.
-    pub fn format_claims_near_time(&self, at: Instant, reach: Duration) -> String {
+    pub fn format_vip_claims_around(&self, at: Instant, reach: Duration) -> String {
         let near = |c: &&VipClaim| c.received_at + reach >= at && c.received_at <= at + reach;
         self.claims
             .iter()
@@ -303,7 +303,7 @@ impl VipClaimLog {
 
     /// Sums the duration of split brain for each VIP, and returns the largest sum, rounded up to
     /// milliseconds.
-    pub fn worst_vip_overlap_ms(&self) -> u64 {
+    pub fn worst_vip_split_brain_ms(&self) -> u64 {
         let mut by_vip: BTreeMap<IpAddr, Duration> = BTreeMap::new();
         for overlap in self.split_brain_periods() {
             *by_vip.entry(overlap.vip).or_default() += overlap.ended_at - overlap.started_at;
@@ -340,8 +340,8 @@ impl VipClaimLog {
     }
 }
 
-fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
-    struct ConsecutiveClaims<'a> {
+fn split_brain_periods_for_vip(claims: &[&VipClaim]) -> Vec<SplitBrainPeriod> {
+    struct ConsecutiveVipClaims<'a> {
         host: &'a str,
         first_claim_at: Instant,
         last_claim_at: Instant,
@@ -349,7 +349,7 @@ fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
         /// unsolicited neighbour advertisement.
         began_with_vip_announcement: bool,
     }
-    let mut runs: Vec<ConsecutiveClaims<'_>> = Vec::new();
+    let mut runs: Vec<ConsecutiveVipClaims<'_>> = Vec::new();
     for claim in claims {
         let unsolicited = claim.kind != ClaimKind::SolicitedReply;
         match runs.last_mut() {
@@ -358,7 +358,7 @@ fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
                 run.began_with_vip_announcement |=
                     unsolicited && claim.received_at - run.first_claim_at <= MAX_VIP_ANNOUNCEMENT_DELAY;
             }
-            _ => runs.push(ConsecutiveClaims {
+            _ => runs.push(ConsecutiveVipClaims {
                 host: &claim.host,
                 first_claim_at: claim.received_at,
                 last_claim_at: claim.received_at,
@@ -372,7 +372,7 @@ fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
                 && w[2].first_claim_at - w[0].last_claim_at < SPLIT_BRAIN_FLAP_WINDOW
                 && !w[2].began_with_vip_announcement
         })
-        .map(|w| ClaimOverlap {
+        .map(|w| SplitBrainPeriod {
             vip: claims[0].vip,
             started_at: w[1].first_claim_at,
             ended_at: w[2].first_claim_at,
@@ -509,8 +509,8 @@ mod tests {
 
     #[test]
     fn failover_and_later_failback_are_not_split_brain() {
-        assert_eq!(sample_claim_log(&[(0, "a"), (5, "a"), (6, "b"), (10, "b")]).total_overlap_ms(), 0);
-        assert_eq!(sample_claim_log(&[(0, "a"), (5, "b"), (205, "b"), (300, "a")]).total_overlap_ms(), 0);
+        assert_eq!(sample_claim_log(&[(0, "a"), (5, "a"), (6, "b"), (10, "b")]).total_split_brain_ms(), 0);
+        assert_eq!(sample_claim_log(&[(0, "a"), (5, "b"), (205, "b"), (300, "a")]).total_split_brain_ms(), 0);
     }
 
     /// Regression test: an owner died tens of milliseconds after taking over the VIP, and the
@@ -524,24 +524,24 @@ mod tests {
             .chain([(52, "a"), (53, "a"), (56, "a")])
             .collect();
         let mut quick = sample_claim_log(&claims);
-        assert_eq!(quick.total_overlap_ms(), 46, "a return without an announcement counts as an overlap");
+        assert_eq!(quick.total_split_brain_ms(), 46, "a return without an announcement counts as an overlap");
         let back = quick
             .claims
             .iter()
             .position(|c| c.received_at - quick.started_at == Duration::from_millis(53))
             .unwrap();
         quick.claims[back].kind = ClaimKind::GarpRequest;
-        assert_eq!(quick.total_overlap_ms(), 0);
+        assert_eq!(quick.total_split_brain_ms(), 0);
         // A VIP's return to a host counts as a failback only if that host announces the VIP
         // promptly. With a late announcement, it counts as split brain.
         let mut late = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (36, "a")]);
         late.claims[3].kind = ClaimKind::GarpReply;
-        assert_eq!(late.total_overlap_ms(), 6);
+        assert_eq!(late.total_split_brain_ms(), 6);
         // Split brain is still detected if the other host keeps replying after the announcement,
         // without announcing the VIP itself.
         let mut torn = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (14, "b"), (18, "a")]);
         torn.claims[2].kind = ClaimKind::GarpRequest;
-        assert_eq!(torn.total_overlap_ms(), 4 + 4);
+        assert_eq!(torn.total_split_brain_ms(), 4 + 4);
     }
 
     #[test]
@@ -551,7 +551,7 @@ mod tests {
         assert_eq!(both.split_brain_periods().len(), 4);
         // The split brain periods must add up to the time from the first to the last ARP reply of
         // host `b`.
-        assert_eq!(both.total_overlap_ms(), 4 + 1 + 4 + 1);
+        assert_eq!(both.total_split_brain_ms(), 4 + 1 + 4 + 1);
     }
 
     #[test]
@@ -569,8 +569,8 @@ mod tests {
         two.claims.extend(
             both.claims.iter().map(|c| VipClaim { vip: "192.0.2.150".parse().unwrap(), ..c.clone() }),
         );
-        assert_eq!(two.worst_vip_overlap_ms(), both.total_overlap_ms());
-        assert_eq!(two.total_overlap_ms(), 2 * both.total_overlap_ms());
+        assert_eq!(two.worst_vip_split_brain_ms(), both.total_split_brain_ms());
+        assert_eq!(two.total_split_brain_ms(), 2 * both.total_split_brain_ms());
     }
 
     #[test]

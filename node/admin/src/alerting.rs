@@ -110,7 +110,7 @@ async fn active_warnings(
     let maintenance = Maintenance::from_cluster_view(view);
     for ActiveWarning { warning, reporting_nodes: nodes } in all.values_mut() {
         warning.nodes = nodes.iter().cloned().collect();
-        maintenance.downgrade_warning(warning);
+        maintenance.lower_warning_severity(warning);
     }
     // A warning that every node reports is about the cluster, so it names no nodes.
     let every_node = last_warnings.len().max(2);
@@ -118,7 +118,7 @@ async fn active_warnings(
         .filter(|active_warning| active_warning.reporting_nodes.len() >= every_node)
         .for_each(|active_warning| active_warning.reporting_nodes.clear());
     for mut warning in warnings::cluster_warnings(view).iter().map(|warning| warning.to_wire()) {
-        maintenance.downgrade_warning(&mut warning);
+        maintenance.lower_warning_severity(&mut warning);
         all.insert(key(&warning), ActiveWarning { warning, reporting_nodes: BTreeSet::new() });
     }
     all.into_values().collect()

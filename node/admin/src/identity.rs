@@ -83,10 +83,13 @@ impl CertificateIdentity {
         let subject = certificate.subject();
         let roles = subject.iter_organizational_unit().filter_map(|unit| role_from_ou(unit.as_slice()));
         Some(CertificateIdentity {
-            common_name: subject.iter_common_name().last().map(|name| sanitize_attribute(name.as_slice())),
+            common_name: subject
+                .iter_common_name()
+                .last()
+                .map(|name| sanitize_x509_name_attribute(name.as_slice())),
             role: roles.min().unwrap_or(UserRole::Admin),
             serial: parse_serial(&data_encoding::HEXUPPER.encode(certificate.raw_serial()))?,
-            issuer: sanitize_attribute(certificate.issuer().to_string().as_bytes()),
+            issuer: sanitize_x509_name_attribute(certificate.issuer().to_string().as_bytes()),
             is_ca: certificate.is_ca(),
             allows_client_auth: certificate
                 .extended_key_usage()
@@ -118,7 +121,7 @@ pub fn parse_serial(text: &str) -> Option<String> {
 /// rights than intended. A known role is also recognised after another separator, as in
 /// `komainu-viewer`. Other units, such as `Komainu team`, name no role.
 fn role_from_ou(unit: &[u8]) -> Option<UserRole> {
-    let unit: String = sanitize_attribute(unit).to_lowercase().split_whitespace().collect();
+    let unit: String = sanitize_x509_name_attribute(unit).to_lowercase().split_whitespace().collect();
     if let Some(role) = unit.strip_prefix(ROLE_OU_PREFIX) {
         return Some(role.parse().unwrap_or(UserRole::Viewer));
     }
@@ -129,7 +132,7 @@ fn role_from_ou(unit: &[u8]) -> Option<UserRole> {
 /// Converts a name attribute to text that is safe in a log line.
 ///
 /// Dropping the zero bytes turns ASCII text in a `BMPString` or `UniversalString` into plain ASCII.
-fn sanitize_attribute(attribute: &[u8]) -> String {
+fn sanitize_x509_name_attribute(attribute: &[u8]) -> String {
     let text = String::from_utf8_lossy(attribute);
     text.chars().filter(|c| *c != '\0').map(|c| if c.is_control() { '?' } else { c }).collect()
 }
@@ -152,7 +155,7 @@ mod tests {
         params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().to_vec()
     }
 
-    fn role_for_ou(unit: impl Into<DnValue>) -> UserRole {
+    fn role_of_certificate_with_ou(unit: impl Into<DnValue>) -> UserRole {
         CertificateIdentity::parse(&certificate(DnType::OrganizationalUnitName, unit)).unwrap().role
     }
 
@@ -177,9 +180,12 @@ mod tests {
             ("komainu:opertor", UserRole::Viewer),
             ("Komainu:", UserRole::Viewer),
         ] {
-            assert_eq!(role_for_ou(unit), expected, "{unit:?}");
+            assert_eq!(role_of_certificate_with_ou(unit), expected, "{unit:?}");
         }
-        assert_eq!(role_for_ou(DnValue::BmpString("komainu:viewer".try_into().unwrap())), UserRole::Viewer);
+        assert_eq!(
+            role_of_certificate_with_ou(DnValue::BmpString("komainu:viewer".try_into().unwrap())),
+            UserRole::Viewer
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use komainu_proto::domain::is_blank;
 
 /// The maximum length in bytes of an invalid address that is analysed and quoted.
-const MAX_DIAGNOSED_ADDRESS_LEN: usize = 512;
+const MAX_ADDRESS_LEN_IN_ERRORS: usize = 512;
 
 /// The reason why an address is invalid, and a suggested fix.
 pub type ReasonAndFix = (String, String);
@@ -36,7 +36,7 @@ pub fn is_dns_name(text: &str) -> bool {
 /// Returns the reason and a suggested fix.
 pub fn parse_socket_address(written: &str, port: u16) -> Result<SocketAddr, ReasonAndFix> {
     let text = written.trim_matches(is_blank);
-    text.parse().map_err(|_| explain_invalid_socket(text, port))
+    text.parse().map_err(|_| explain_invalid_socket_address(text, port))
 }
 
 /// Parses a backend address with an optional port. A missing port is returned as 0, because the
@@ -55,7 +55,7 @@ fn explain_invalid_ip(text: &str) -> ReasonAndFix {
     if text.is_empty() {
         return ("is not an IP address: it is empty".to_owned(), "write an IPv4 or IPv6 address".to_owned());
     }
-    if text.len() > MAX_DIAGNOSED_ADDRESS_LEN {
+    if text.len() > MAX_ADDRESS_LEN_IN_ERRORS {
         return (
             "is not an IP address: it is too long".to_owned(),
             "write an IPv4 or IPv6 address".to_owned(),
@@ -143,7 +143,7 @@ fn explain_invalid_ipv4(text: &str) -> ReasonAndFix {
     }
 }
 
-fn explain_invalid_socket(text: &str, port: u16) -> ReasonAndFix {
+fn explain_invalid_socket_address(text: &str, port: u16) -> ReasonAndFix {
     let what = "the value is not an address with a port";
     if let Ok(address) = text.parse::<IpAddr>() {
         let example = SocketAddr::new(address, port);

@@ -286,7 +286,7 @@ fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Opt
     if is_tcp {
         // In mode `tcp`, suggest only the keys of that mode for a misspelled key. The keys of mode
         // `http` are still parsed, so that validation can tell the user what to use instead.
-        section.limit_key_suggestions(&TCP_KEYS);
+        section.restrict_typo_suggestions(&TCP_KEYS);
     }
     let http: Option<Http> = http_keys!(read { section => Http {} });
     http.map(|http| {

@@ -111,7 +111,7 @@ fn explain_table_entry(item: &str) -> Option<SyntaxExplanation> {
             value: Some(value.to_owned()),
             reason: "a comma is missing after the value".to_owned(),
             suggested_fix: format!("write {key} = {value}, {next}"),
-            may_quote_line: true,
+            may_contain_source_text: true,
         });
     }
     explain_nested_error(item)

@@ -13,7 +13,7 @@ pub const MAX_TOML_LEN: usize = 8 << 20;
 pub const MAX_TOML_KEYS_AND_VALUES: usize = 500_000;
 /// The maximum number of JSON objects or protobuf messages in a request, and of the tables in one
 /// TOML array. Each one can take about 1 KB of memory even if it is empty.
-pub const MAX_TABLES_PER_ARRAY: usize = 32_768;
+pub const MAX_PARSED_OBJECT_COUNT: usize = 32_768;
 /// The maximum number of errors that are reported for one file.
 pub const MAX_REPORTED_ERRORS_PER_FILE: usize = 100;
 

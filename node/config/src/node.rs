@@ -272,7 +272,7 @@ impl NodeConfig {
             let owner_hook = owner_hook::read_owner_hook(root, role);
             let hooks = hooks::read_hooks(root, role);
             let routing = routing::read_routing_config(root, role);
-            reject_standalone_if_routed(root, service.as_ref(), cluster.as_ref());
+            reject_standalone_on_routed_network(root, service.as_ref(), cluster.as_ref());
             let timing = read_timing(root);
             let admin = read_remote_admin(root, check_files);
             let console = console::read_console_config(root, check_files);
@@ -523,7 +523,7 @@ fn read_cluster_network(
 
 /// Rejects standalone mode on a routed network, where a node cannot distinguish a failed peer from
 /// a partitioned one.
-fn reject_standalone_if_routed(
+fn reject_standalone_on_routed_network(
     root: &mut TomlSection<'_>,
     service: Option<&ServiceNetwork>,
     cluster: Option<&ClusterNetwork>,

@@ -19,7 +19,7 @@ use toml::de::{DeTable, DeValue};
 use crate::address;
 use crate::error::{ConfigError, FieldError, closest_match};
 use crate::inline_syntax;
-use crate::limits::{self, MAX_REPORTED_ERRORS_PER_FILE, MAX_TABLES_PER_ARRAY};
+use crate::limits::{self, MAX_PARSED_OBJECT_COUNT, MAX_REPORTED_ERRORS_PER_FILE};
 use crate::secrets;
 use crate::smart_quotes;
 use crate::syntax;
@@ -213,7 +213,7 @@ impl<'a> TomlSource<'a> {
             let text = line.and_then(|line| self.text.lines().nth(line - 1)).unwrap_or_default();
             match inline_syntax::explain_nested_error(text) {
                 Some(found)
-                    if found.may_quote_line
+                    if found.may_contain_source_text
                         && line.is_some_and(|line| secrets::line_may_hold_secret(&self.text, line)) =>
                 {
                     explained.push(line);
@@ -302,7 +302,7 @@ impl<'a> TomlSection<'a> {
     /// Returns the value of `key`, or `None` if it is absent or invalid. Records an error if it is
     /// invalid.
     pub fn read_optional<T: FromToml>(&mut self, key: &'static str) -> Option<T> {
-        let value = self.get_and_mark_known(key)?;
+        let value = self.get_value_and_register_key(key)?;
         let source = self.source;
         T::from_toml(value.get_ref(), &self.field_path(key), &mut |field, raw, reason, action| {
             source.record_error(Some(value.span()), field, Some(raw), reason, action);
@@ -313,7 +313,7 @@ impl<'a> TomlSection<'a> {
     /// `action`.
     pub fn read_required<T: FromToml>(&mut self, key: &'static str, action: &str) -> Option<T> {
         if !self.contains_key(key) {
-            self.mark_key_known(key);
+            self.register_valid_key(key);
             self.record_missing_key(key, action);
             return None;
         }
@@ -326,7 +326,7 @@ impl<'a> TomlSection<'a> {
         if self.contains_key(key) {
             self.read_optional(key)
         } else {
-            self.mark_key_known(key);
+            self.register_valid_key(key);
             Some(default)
         }
     }
@@ -349,7 +349,7 @@ impl<'a> TomlSection<'a> {
 
     /// Returns the table `[key]`, if it exists.
     pub fn section(&mut self, key: &'static str) -> Option<TomlSection<'a>> {
-        let value = self.get_and_mark_known(key)?;
+        let value = self.get_value_and_register_key(key)?;
         match value.get_ref() {
             DeValue::Table(table) => Some(self.child_section(table, self.field_path(key), value.span())),
             other => {
@@ -368,7 +368,7 @@ impl<'a> TomlSection<'a> {
 
     /// Returns the tables of the array `[[key]]`, or an empty list if it is absent.
     pub fn sections(&mut self, key: &'static str) -> Vec<TomlSection<'a>> {
-        let Some(value) = self.get_and_mark_known(key) else { return Vec::new() };
+        let Some(value) = self.get_value_and_register_key(key) else { return Vec::new() };
         let field = self.field_path(key);
         let DeValue::Array(array) = value.get_ref() else {
             let action = format!("write it as [[{}]]", strip_array_indexes(&field));
@@ -382,9 +382,9 @@ impl<'a> TomlSection<'a> {
             );
             return Vec::new();
         };
-        if array.len() > MAX_TABLES_PER_ARRAY {
+        if array.len() > MAX_PARSED_OBJECT_COUNT {
             let reason =
-                format!("the list has {} entries, and the limit is {MAX_TABLES_PER_ARRAY}", array.len());
+                format!("the list has {} entries, and the limit is {MAX_PARSED_OBJECT_COUNT}", array.len());
             self.source.record_error(
                 Some(value.span()),
                 &field,
@@ -485,7 +485,7 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Limits the suggestions for an unknown key to `keys`.
-    pub fn limit_key_suggestions(&mut self, keys: &'static [&'static str]) {
+    pub fn restrict_typo_suggestions(&mut self, keys: &'static [&'static str]) {
         self.suggested_keys = Some(keys);
     }
 
@@ -531,14 +531,14 @@ impl<'a> TomlSection<'a> {
         TomlSection { source: self.source, table, path, span, known_keys: Vec::new(), suggested_keys: None }
     }
 
-    fn mark_key_known(&mut self, key: &'static str) {
+    fn register_valid_key(&mut self, key: &'static str) {
         if !self.known_keys.contains(&key) {
             self.known_keys.push(key);
         }
     }
 
-    fn get_and_mark_known(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'a>>> {
-        self.mark_key_known(key);
+    fn get_value_and_register_key(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'a>>> {
+        self.register_valid_key(key);
         let value = self.table.get(key)?;
         self.source
             .field_line_numbers

@@ -26,7 +26,7 @@ const MAX_QUOTED_LINE_LEN: usize = 300;
 /// two levels, as in `service.health`.
 const MAX_TABLE_DEPTH: usize = 4;
 /// The suggested fix for a file that has lost its newlines.
-const RESTORE_NEWLINES_ADVICE: &str =
+const MISSING_NEWLINES_ADVICE: &str =
     "put each key on its own line (curl preserves newlines with --data-binary, but not with -d)";
 
 /// Returns the error message and the suggested fix if `text` is in a known format other than TOML.
@@ -75,7 +75,7 @@ pub struct SyntaxExplanation {
     /// The suggested fix.
     pub suggested_fix: String,
     /// Whether the explanation may contain text from the invalid line. That text could be a secret.
-    pub may_quote_line: bool,
+    pub may_contain_source_text: bool,
 }
 
 /// Explains why the parser rejected `line`. Returns `None` if there is nothing better than the
@@ -88,7 +88,7 @@ pub fn explain_syntax_error(line: &str) -> Option<SyntaxExplanation> {
             value,
             reason: reason.to_owned(),
             suggested_fix: action,
-            may_quote_line: true,
+            may_contain_source_text: true,
         })
     };
     if let Some(odd) = describe_ascii_lookalike(line) {
@@ -98,8 +98,8 @@ pub fn explain_syntax_error(line: &str) -> Option<SyntaxExplanation> {
     let line = strip_comment(line).trim();
     let heading = line.strip_prefix('[').and_then(|rest| rest.trim_start_matches('[').split_once(']'));
     if heading.is_some_and(|(name, rest)| name.split('.').all(is_bare_key) && rest.contains('=')) {
-        let found = explained("", None, "has keys after a table header", RESTORE_NEWLINES_ADVICE.to_owned())?;
-        return Some(SyntaxExplanation { may_quote_line: false, ..found });
+        let found = explained("", None, "has keys after a table header", MISSING_NEWLINES_ADVICE.to_owned())?;
+        return Some(SyntaxExplanation { may_contain_source_text: false, ..found });
     }
     if line.is_empty() || line.len() > MAX_QUOTED_LINE_LEN {
         return None;
@@ -116,7 +116,7 @@ pub fn explain_syntax_error(line: &str) -> Option<SyntaxExplanation> {
             value: None,
             reason: format!("\"{line}\" has {open} opening brackets and {closed} closing ones"),
             suggested_fix: format!("write {}{name}{}", "[".repeat(open.min(2)), "]".repeat(open.min(2))),
-            may_quote_line: true,
+            may_contain_source_text: true,
         });
     }
     match line.split_once('=') {

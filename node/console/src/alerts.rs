@@ -54,7 +54,7 @@ pub(super) async fn send_test_alert(
 }
 
 /// Adds or replaces an alert receiver.
-pub(super) async fn submit_receiver(
+pub(super) async fn submit_alert_receiver_form(
     State(site): State<Arc<ConsoleState>>,
     posted: PostedForm,
 ) -> Result<Response, ErrorPage> {

@@ -11,7 +11,7 @@ use crate::page::{ErrorPage, encode_query};
 
 /// A part of a page that refreshes automatically. `Display` writes it as HTML with the htmx
 /// attributes that poll it.
-pub(super) struct AutoRefreshPart {
+pub(super) struct AutoRefreshFragment {
     /// The ID of the HTML element.
     id: &'static str,
     /// The URL that the browser polls. If a request has the query parameter `seen`, the server
@@ -23,7 +23,7 @@ pub(super) struct AutoRefreshPart {
     poll_interval_s: u32,
 }
 
-impl AutoRefreshPart {
+impl AutoRefreshFragment {
     /// Renders a template as an auto-refreshing page fragment. The browser polls the URL path
     /// `page`, with `fields` as query parameters.
     ///
@@ -33,9 +33,9 @@ impl AutoRefreshPart {
         page: &str,
         fields: &[(&str, &str)],
         part: &impl Template,
-    ) -> Result<AutoRefreshPart, ErrorPage> {
+    ) -> Result<AutoRefreshFragment, ErrorPage> {
         let text = part.render().map_err(|error| tonic::Status::internal(error.to_string()))?;
-        Ok(AutoRefreshPart::new("live", page, fields, text))
+        Ok(AutoRefreshFragment::new("live", page, fields, text))
     }
 
     /// Creates an auto-refreshing page fragment from rendered HTML. `id` must be unique on the
@@ -45,7 +45,7 @@ impl AutoRefreshPart {
         page: &str,
         fields: &[(&str, &str)],
         text: String,
-    ) -> AutoRefreshPart {
+    ) -> AutoRefreshFragment {
         let url = format!("{page}?{}", encode_query(fields)).replace('&', "&amp;");
         // Exclude the countdown from the checksum, because the browser updates the countdown
         // itself. Otherwise the page fragment would be replaced every second, and the user's clicks
@@ -57,12 +57,12 @@ impl AutoRefreshPart {
             || text_checksum(&text),
             |(before, after)| text_checksum(before) + &text_checksum(after),
         );
-        AutoRefreshPart { id, url, content_hash: seen, text, poll_interval_s: 2 }
+        AutoRefreshFragment { id, url, content_hash: seen, text, poll_interval_s: 2 }
     }
 
     /// Sets the polling interval in seconds.
-    pub(super) fn with_poll_interval(self, seconds: u32) -> AutoRefreshPart {
-        AutoRefreshPart { poll_interval_s: seconds, ..self }
+    pub(super) fn with_poll_interval(self, seconds: u32) -> AutoRefreshFragment {
+        AutoRefreshFragment { poll_interval_s: seconds, ..self }
     }
 
     /// Responds to the browser's auto-refresh request with the page fragment, or with status 204 if
@@ -83,7 +83,7 @@ impl AutoRefreshPart {
     }
 }
 
-impl fmt::Display for AutoRefreshPart {
+impl fmt::Display for AutoRefreshFragment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

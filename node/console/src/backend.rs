@@ -12,7 +12,7 @@ use komainu_view::render::format_count;
 use komainu_view::render::status::format_endpoint;
 use komainu_view::render::time::format_duration;
 
-use crate::auto_refresh::AutoRefreshPart;
+use crate::auto_refresh::AutoRefreshFragment;
 use crate::console_state::ConsoleState;
 use crate::find;
 use crate::form::FormFields;
@@ -34,7 +34,7 @@ struct BackendPage {
     machine: String,
     /// The DNS name (`backend_dns`) through which the backend was discovered, if any.
     pool_name: Option<String>,
-    live_fragment: AutoRefreshPart,
+    live_fragment: AutoRefreshFragment,
     graphs: String,
 }
 
@@ -77,8 +77,11 @@ pub(super) async fn show_page(
     let status = site.api.status().await?;
     let (service, backend) = find::backend_by_name(&status, fields.get("service"), fields.get("backend"))?;
     let names = [("service", service.name.as_str()), ("backend", backend.name.as_str())];
-    let live_fragment =
-        AutoRefreshPart::render("/server", &names, &BackendStatusFragment::new(&status, service, backend))?;
+    let live_fragment = AutoRefreshFragment::render(
+        "/server",
+        &names,
+        &BackendStatusFragment::new(&status, service, backend),
+    )?;
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }

@@ -92,7 +92,7 @@ impl CertificateRow {
 
     /// Creates a table row that also shows whether any service uses the certificate. The API
     /// message must list those services.
-    fn with_service_usage(c: &wire::Certificate) -> CertificateRow {
+    fn new_with_in_use_status(c: &wire::Certificate) -> CertificateRow {
         let row = CertificateRow::new(c);
         match row.class == "good" && row.services.is_empty() {
             true => CertificateRow { class: "off", state: "not in use", ..row },
@@ -124,7 +124,7 @@ pub(super) async fn show_certificate(
     let layout = site.page_layout(&visitor, "certificates").await;
     Ok(page::render_html_response(&CertificatePage {
         layout,
-        certificate: CertificateRow::with_service_usage(found),
+        certificate: CertificateRow::new_with_in_use_status(found),
         name,
     }))
 }
@@ -138,7 +138,7 @@ async fn render_page(
     let listed = call!(site, visitor, certificate_list, CertificateListRequest {}).await?;
     Ok(page::render_html_response(&CertificatesPage {
         layout: site.page_layout(visitor, "certificates").await,
-        certificates: listed.certificates.iter().map(CertificateRow::with_service_usage).collect(),
+        certificates: listed.certificates.iter().map(CertificateRow::new_with_in_use_status).collect(),
         uncovered_hosts: listed.missing,
         account: call!(site, visitor, certificate_account, CertificateAccountRequest {}).await?,
         errors,

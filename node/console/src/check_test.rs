@@ -138,7 +138,7 @@ fn check_targets(
 ) -> Vec<(String, CheckTarget)> {
     let configs: Vec<Service> = match (edited, state.service_named(service)) {
         (Some(edited), Some(applied)) => {
-            add_password_and_dns_backends(edited, applied).split_by_vip().map(Cow::into_owned).collect()
+            complete_service_for_check_test(edited, applied).split_by_vip().map(Cow::into_owned).collect()
         }
         _ => {
             let at_vips = state.services.iter().filter(|s| s.config.name == service);
@@ -162,7 +162,7 @@ fn check_targets(
 /// Completes an edited service for a health check test. The form contains neither the stored health
 /// check password nor the backends discovered through DNS, so both are copied from `applied`. New
 /// and changed backends are sorted first, because only [`MAX_TESTED_BACKENDS`] backends are tested.
-fn add_password_and_dns_backends(edited: &Service, applied: &ServiceState) -> Service {
+fn complete_service_for_check_test(edited: &Service, applied: &ServiceState) -> Service {
     let mut service = edited.clone();
     if service.health.password.as_ref().is_some_and(Password::is_redacted) {
         service.health.password.clone_from(&applied.config.health.password);

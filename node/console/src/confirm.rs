@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
 use komainu_proto::admin::ChangeResponse;
 
-use crate::auto_refresh::AutoRefreshPart;
+use crate::auto_refresh::AutoRefreshFragment;
 use crate::certificates::CertificateRow;
 use crate::console_state::ConsoleState;
 use crate::form::FormFields;
@@ -60,7 +60,7 @@ impl ConfirmTimeout {
 #[template(path = "confirm.html")]
 struct ConfirmPage {
     layout: PageLayout,
-    live_fragment: AutoRefreshPart,
+    live_fragment: AutoRefreshFragment,
 }
 
 #[derive(Template)]
@@ -121,7 +121,7 @@ pub(super) async fn show_page(
             .collect(),
         is_operator: false,
     };
-    let live_fragment = AutoRefreshPart::render("/confirm", &[], &live_fragment)?.with_poll_interval(1);
+    let live_fragment = AutoRefreshFragment::render("/confirm", &[], &live_fragment)?.with_poll_interval(1);
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }

@@ -229,7 +229,7 @@ async fn concurrent_changes(
 
 /// Returns the validation errors of a rejected configuration, each with its line number.
 fn errors_with_line_numbers(status: &Status, parsed: &ParsedDocument) -> Vec<String> {
-    let problems = error_details::problems_from_status(status);
+    let problems = error_details::error_details_from_grpc_status(status);
     if problems.is_empty() {
         page::error_lines_from_status(status)
     } else {

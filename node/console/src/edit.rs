@@ -369,7 +369,7 @@ impl<'r> FormRequest<'r> {
         if !errors.is_empty() {
             return Err(errors);
         }
-        self.apply_or_dry_run(&order.document_without_tls(&draft.document), None)
+        self.apply_or_dry_run(&order.config_with_service_tls_disabled(&draft.document), None)
             .await
             .map_err(|status| to_field_errors(&status, draft))
     }
@@ -526,7 +526,7 @@ impl<'r> FormRequest<'r> {
 
 /// Converts the cluster's validation errors for an edited configuration to form errors.
 fn to_field_errors(status: &Status, draft: &ConfigDraft) -> Vec<FieldError> {
-    let problems = error_details::problems_from_status(status);
+    let problems = error_details::error_details_from_grpc_status(status);
     if problems.is_empty() {
         return vec![FieldError::new("", status.message())];
     }

@@ -75,7 +75,7 @@ impl ActionEffect {
                 )
             }
             Action::SetMachineState { address, admin, drain_timeout: deadline } => {
-                ActionEffect::for_machine_state(
+                ActionEffect::for_machine_admin_state_change(
                     status,
                     *address,
                     *admin,
@@ -240,7 +240,7 @@ impl ActionEffect {
     }
 
     /// Returns the effect of setting the state of every backend with this address.
-    fn for_machine_state(
+    fn for_machine_admin_state_change(
         status: &StatusResponse,
         address: IpAddr,
         admin: AdminState,

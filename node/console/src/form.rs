@@ -42,7 +42,7 @@ pub(super) const MAX_CONCURRENT_LARGE_FORMS: usize = 2;
 const MAX_DISCARDED_BODY_BYTES: usize = 64 << 20;
 
 /// Returns the role that may post to a path, and the largest body that the path accepts.
-fn required_role_and_max_body(path: &str) -> (UserRole, usize) {
+fn required_role_and_body_limit(path: &str) -> (UserRole, usize) {
     match path {
         "/logout" => (UserRole::Viewer, MAX_SMALL_FORM_BYTES),
         "/users" | "/backup" => (UserRole::Admin, MAX_SMALL_FORM_BYTES),
@@ -109,7 +109,7 @@ impl FromRequest<Arc<ConsoleState>> for PostedForm {
         if !page::is_same_origin(&parts.headers) {
             return Err(csrf_failure_response());
         }
-        let (role, limit) = required_role_and_max_body(parts.uri.path());
+        let (role, limit) = required_role_and_body_limit(parts.uri.path());
         if visitor.role < role {
             let text = format!(
                 "This action needs the role {role}, and your role is {}. Ask an \

@@ -56,7 +56,7 @@ struct TimeSeries {
     last_hour_points: VecDeque<GraphPoint>,
     last_day_points: VecDeque<GraphPoint>,
     /// The number of samples that were taken since the last point was added to the 24-hour graph.
-    samples_since_day_graph_point: usize,
+    samples_since_last_downsampling: usize,
 }
 
 /// The counters of one backend, or the sum for several.
@@ -181,10 +181,10 @@ impl TimeSeries {
             _ => NO_DATA_POINT,
         };
         self.previous_sample = totals.map(|totals| (now, totals));
-        push_bounded(&mut self.last_hour_points, point, SAMPLES_PER_HOUR);
-        self.samples_since_day_graph_point += 1;
-        if self.samples_since_day_graph_point == SAMPLES_PER_DAY_GRAPH_POINT {
-            self.samples_since_day_graph_point = 0;
+        push_point_dropping_oldest(&mut self.last_hour_points, point, SAMPLES_PER_HOUR);
+        self.samples_since_last_downsampling += 1;
+        if self.samples_since_last_downsampling == SAMPLES_PER_DAY_GRAPH_POINT {
+            self.samples_since_last_downsampling = 0;
             let newest: Vec<GraphPoint> = self
                 .last_hour_points
                 .iter()
@@ -196,12 +196,12 @@ impl TimeSeries {
             // If no sample is known, the mean is 0/0, which gives NaN, the marker for an unknown
             // value.
             let mean = |i: usize| newest.iter().map(|point| point[i]).sum::<f32>() / newest.len() as f32;
-            push_bounded(&mut self.last_day_points, std::array::from_fn(mean), POINTS_PER_DAY);
+            push_point_dropping_oldest(&mut self.last_day_points, std::array::from_fn(mean), POINTS_PER_DAY);
         }
     }
 }
 
-fn push_bounded(points: &mut VecDeque<GraphPoint>, point: GraphPoint, most: usize) {
+fn push_point_dropping_oldest(points: &mut VecDeque<GraphPoint>, point: GraphPoint, most: usize) {
     points.push_back(point);
     if points.len() > most {
         points.pop_front();

@@ -183,7 +183,7 @@ fn routes(site: Arc<ConsoleState>) -> Router {
         .route("/certificates/account", post(certificates::create_acme_account))
         .route("/certificate", get(certificates::show_certificate))
         .route("/alerts", get(alerts::show_page).post(alerts::send_test_alert))
-        .route("/receiver", post(alerts::submit_receiver))
+        .route("/receiver", post(alerts::submit_alert_receiver_form))
         .route("/users", get(users::show_page).post(users::save_user))
         .route("/history", get(history::show_page))
         .route("/history/{revision}", get(history::show_revision))
@@ -196,12 +196,12 @@ fn routes(site: Arc<ConsoleState>) -> Router {
         // `form::read_form` enforces each page's own limit on the body size.
         .layer(DefaultBodyLimit::disable())
         .with_state(site)
-        .layer(from_fn(limit_time_and_add_headers))
+        .layer(from_fn(apply_timeout_and_security_headers))
 }
 
 /// Limits the duration of a request, and adds the headers that forbid caching and content from
 /// other origins.
-async fn limit_time_and_add_headers(request: Request, next: Next) -> Response {
+async fn apply_timeout_and_security_headers(request: Request, next: Next) -> Response {
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
     let mut response = answer.unwrap_or_else(|_| {
         page::error_response(

@@ -24,7 +24,7 @@ use tokio_rustls::TlsAcceptor;
 const MAX_CONNECTIONS: usize = 2048;
 /// Divide the process's file descriptor limit by this number to get the most file descriptors that
 /// the console may use.
-const FD_LIMIT_SHARE_DIVISOR: u64 = 4;
+const CONSOLE_FD_LIMIT_DIVISOR: u64 = 4;
 /// The maximum number of connections from one address. Many browsers may share an address.
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 1200;
 /// The timeout for the TLS handshake and for a request's headers. An open page polls every 2 s.
@@ -80,7 +80,7 @@ impl Listener {
         };
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
         let most = MAX_CONNECTIONS
-            .min(usize::try_from(descriptors / FD_LIMIT_SHARE_DIVISOR).unwrap_or(MAX_CONNECTIONS));
+            .min(usize::try_from(descriptors / CONSOLE_FD_LIMIT_DIVISOR).unwrap_or(MAX_CONNECTIONS));
         let open = ConnectionCounts::default();
         let mut connections = JoinSet::new();
         loop {

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A user name is locked out for a client address after this many failed logins from that address.
-const MAX_FAILURES_PER_NAME: u32 = 10;
+const MAX_FAILED_LOGINS_PER_USER: u32 = 10;
 /// A client address is locked out after this many failed logins, counted across all user names.
 const MAX_FAILURES_PER_ADDRESS: u32 = 50;
 /// The duration of a lockout, and how long failed logins are counted.
@@ -36,7 +36,7 @@ impl LoginLockout {
     /// Returns the remaining lockout time for this user name from this address.
     pub(super) fn remaining_time(&self, name: &str, address: IpAddr, now: Instant) -> Option<Duration> {
         let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        lockout_keys_and_max_failures(name, address)
+        lockout_keys_with_thresholds(name, address)
             .iter()
             .filter_map(|(key, most)| {
                 let failures = failures.get(key).filter(|failures| failures.count >= *most)?;
@@ -60,7 +60,7 @@ impl LoginLockout {
             all.retain(|_, failures| failures.last_failure_at > middle);
         }
         let mut is_locked = false;
-        for (key, most) in lockout_keys_and_max_failures(name, address) {
+        for (key, most) in lockout_keys_with_thresholds(name, address) {
             let failures = all.entry(key).or_insert(FailedLogins { count: 0, last_failure_at: now });
             if now.saturating_duration_since(failures.last_failure_at) >= LOCKOUT_TIME {
                 failures.count = 0;
@@ -78,9 +78,12 @@ impl LoginLockout {
     }
 }
 
-fn lockout_keys_and_max_failures(name: &str, address: IpAddr) -> [(LockoutKey, u32); 2] {
+fn lockout_keys_with_thresholds(name: &str, address: IpAddr) -> [(LockoutKey, u32); 2] {
     let address = client_network_prefix(address);
-    [((Some(name.to_owned()), address), MAX_FAILURES_PER_NAME), ((None, address), MAX_FAILURES_PER_ADDRESS)]
+    [
+        ((Some(name.to_owned()), address), MAX_FAILED_LOGINS_PER_USER),
+        ((None, address), MAX_FAILURES_PER_ADDRESS),
+    ]
 }
 
 /// Reduces an IPv6 address to its /64 prefix, because one host can use all of it (RFC 4291 §2.5.4).
@@ -101,9 +104,9 @@ mod tests {
     fn ten_failed_logins_lock_out_one_name_from_one_address() {
         let (lockout, start) = (LoginLockout::default(), Instant::now());
         let (there, elsewhere) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-        for i in 1..=MAX_FAILURES_PER_NAME {
+        for i in 1..=MAX_FAILED_LOGINS_PER_USER {
             assert_eq!(lockout.remaining_time("alice", there, start), None);
-            assert_eq!(lockout.record_failure("alice", there, start), i == MAX_FAILURES_PER_NAME);
+            assert_eq!(lockout.record_failure("alice", there, start), i == MAX_FAILED_LOGINS_PER_USER);
         }
         assert_eq!(lockout.remaining_time("alice", there, start), Some(LOCKOUT_TIME));
         assert_eq!(lockout.remaining_time("alice", elsewhere, start), None);

@@ -13,7 +13,7 @@ use komainu_proto::domain::AdminState;
 use tonic::Status;
 
 use crate::action;
-use crate::auto_refresh::AutoRefreshPart;
+use crate::auto_refresh::AutoRefreshFragment;
 use crate::console_state::ConsoleState;
 use crate::form::FormFields;
 use crate::overview::{BackendRow, backend_traffic_shares};
@@ -28,7 +28,7 @@ struct MachinePage {
     admin_state: &'static str,
     /// The hidden field that identifies the machine in the forms that set its state.
     hidden_fields: [(&'static str, String); 1],
-    live_fragment: AutoRefreshPart,
+    live_fragment: AutoRefreshFragment,
 }
 
 #[derive(Template)]
@@ -50,7 +50,7 @@ pub(super) async fn show_page(
     let at = action::parse_machine_address(&fields)?;
     let address = at.to_string();
     let status = site.api.status().await?;
-    let live_fragment = AutoRefreshPart::render(
+    let live_fragment = AutoRefreshFragment::render(
         "/machine",
         &[("address", &address)],
         &MachineStatusFragment::new(&status, at)?,

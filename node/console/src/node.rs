@@ -11,7 +11,7 @@ use komainu_view::render::keywords;
 use komainu_view::render::time::format_duration;
 
 use crate::api::call;
-use crate::auto_refresh::AutoRefreshPart;
+use crate::auto_refresh::AutoRefreshFragment;
 use crate::console_state::ConsoleState;
 use crate::form::FormFields;
 use crate::graph::format_with_si_prefix;
@@ -30,7 +30,7 @@ struct NodePage {
     name: String,
     balancer: bool,
     drained: bool,
-    live_fragment: AutoRefreshPart,
+    live_fragment: AutoRefreshFragment,
 }
 
 #[derive(Template)]
@@ -71,7 +71,7 @@ pub(super) async fn show_page(
     let live_fragment = NodeStatusFragment::new(shown, visitor.is_operator());
     let (name, balancer, drained) =
         (live_fragment.name.clone(), live_fragment.balancer, live_fragment.drained);
-    let live_fragment = AutoRefreshPart::render("/node", &[("name", &name)], &live_fragment)?
+    let live_fragment = AutoRefreshFragment::render("/node", &[("name", &name)], &live_fragment)?
         .with_poll_interval(REFRESH_INTERVAL_S);
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);

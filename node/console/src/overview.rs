@@ -18,7 +18,7 @@ use komainu_view::render::keywords;
 use komainu_view::render::status::{describe_local_delivery, format_endpoint, format_service_endpoints};
 use komainu_view::render::{format_count, pluralize, time};
 
-use crate::auto_refresh::AutoRefreshPart;
+use crate::auto_refresh::AutoRefreshFragment;
 use crate::certificates::CertificateRow;
 use crate::console_state::ConsoleState;
 use crate::form::FormFields;
@@ -43,7 +43,7 @@ const MISSING_CERTIFICATE_WARNING_CODE: &str = "certificate_missing";
 struct OverviewPage {
     layout: PageLayout,
     filter: String,
-    live_fragment: AutoRefreshPart,
+    live_fragment: AutoRefreshFragment,
 }
 
 /// The part of the page that refreshes automatically.
@@ -154,7 +154,7 @@ pub(super) async fn show_page(
     let filter = fields.get("find").to_owned();
     let status = site.api.status().await?;
     let live_fragment = OverviewFragment::new(&status, &site.api.replicated_state(), &visitor, &filter);
-    let live_fragment = AutoRefreshPart::render("/", &[("find", &filter)], &live_fragment)?;
+    let live_fragment = AutoRefreshFragment::render("/", &[("find", &filter)], &live_fragment)?;
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }

@@ -188,7 +188,7 @@ impl IntoResponse for ErrorPage {
 
 /// Returns one line for each problem that a failed call reports.
 pub(super) fn error_lines_from_status(status: &Status) -> Vec<String> {
-    let problems = error_details::problems_from_status(status);
+    let problems = error_details::error_details_from_grpc_status(status);
     if problems.is_empty() {
         return status.message().lines().map(str::to_owned).collect();
     }

@@ -2,20 +2,20 @@
 
 use askama::Template;
 
-use crate::auto_refresh::AutoRefreshPart;
+use crate::auto_refresh::AutoRefreshFragment;
 use crate::console_state::ConsoleState;
 use crate::page::{LoggedInUser, PageLayout};
 use crate::pending::PendingChange;
 
 /// Wraps the HTML of the banner for a pending change, so that it refreshes automatically.
-pub(super) fn auto_refresh_banner(html: String) -> AutoRefreshPart {
-    AutoRefreshPart::new("banner", "/pending", &[], html)
+pub(super) fn auto_refresh_banner(html: String) -> AutoRefreshFragment {
+    AutoRefreshFragment::new("banner", "/pending", &[], html)
 }
 
 impl ConsoleState {
     /// Returns the banner for a pending change, or `None` if there is none or the status is
     /// unknown.
-    pub(super) async fn pending_banner(&self, visitor: &LoggedInUser) -> Option<AutoRefreshPart> {
+    pub(super) async fn pending_banner(&self, visitor: &LoggedInUser) -> Option<AutoRefreshFragment> {
         let status = self.api.status().await.ok()?;
         let pending = PendingChange::from_status(
             &status,

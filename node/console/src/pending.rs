@@ -177,7 +177,7 @@ mod tests {
     /// Applies a configuration change that replaces the text `from` with `to` in
     /// [`TEST_CONFIG_TOML`]. Returns the confirmation banner as it appears `elapsed_ms` later,
     /// while the backend is still up.
-    fn banner_after_change(from: &str, to: &str, elapsed_ms: u64) -> String {
+    fn banner_after_config_change(from: &str, to: &str, elapsed_ms: u64) -> String {
         const CONFIRM_TIMEOUT_MS: u64 = 120_000;
         let mut state = State::default();
         for (index, text, confirm_within_ms) in [
@@ -209,15 +209,15 @@ mod tests {
 
     #[test]
     fn banner_reports_running_checks_until_a_changed_check_can_have_failed() {
-        const CHECKS_RUNNING_TEXT: &str = "are still running";
+        const HEALTH_CHECKS_PENDING_TEXT: &str = "are still running";
         const NO_FAILURES_TEXT: &str = "No changed service is failing.";
         for (from, to, elapsed_ms, expected) in [
-            ("/healthz", "/missing", 9_000, CHECKS_RUNNING_TEXT),
+            ("/healthz", "/missing", 9_000, HEALTH_CHECKS_PENDING_TEXT),
             ("/healthz", "/missing", 12_000, NO_FAILURES_TEXT),
-            ("192.0.2.11", "192.0.2.12", 9_000, CHECKS_RUNNING_TEXT),
+            ("192.0.2.11", "192.0.2.12", 9_000, HEALTH_CHECKS_PENDING_TEXT),
             ("weight = 1", "weight = 2", 0, NO_FAILURES_TEXT),
         ] {
-            let banner = banner_after_change(from, to, elapsed_ms);
+            let banner = banner_after_config_change(from, to, elapsed_ms);
             assert!(banner.contains(expected), "{to} after {elapsed_ms} ms: {banner}");
         }
     }

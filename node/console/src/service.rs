@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::Response;
 use komainu_proto::admin::{BackendStatus, HttpCounters, ServiceStatus};
 
-use crate::auto_refresh::AutoRefreshPart;
+use crate::auto_refresh::AutoRefreshFragment;
 use crate::console_state::ConsoleState;
 use crate::find;
 use crate::form::FormFields;
@@ -28,7 +28,7 @@ struct ServicePage {
     description: String,
     /// The main settings as labels and values.
     settings_summary: Vec<(&'static str, String)>,
-    live_fragment: AutoRefreshPart,
+    live_fragment: AutoRefreshFragment,
     graphs: String,
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn show_page(
         is_operator: visitor.is_operator(),
         requests: collect_request_statistics(service),
     };
-    let live_fragment = AutoRefreshPart::render("/service", &[("service", name)], &live_fragment)?;
+    let live_fragment = AutoRefreshFragment::render("/service", &[("service", name)], &live_fragment)?;
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }

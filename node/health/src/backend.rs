@@ -106,7 +106,7 @@ impl CheckedBackend {
     /// Called when the VIP group's owner reports that the backend has recovered. If this node still
     /// considers the backend down, it reports the health as unknown until a check fails again.
     /// Otherwise this node's outdated result would mark the backend down after a failover.
-    pub(super) fn handle_recovery_seen_by_owner(&mut self, report: &HealthCallback) {
+    pub(super) fn withdraw_stale_down_report(&mut self, report: &HealthCallback) {
         if self.status.health == Health::Down {
             self.has_reported_health = false;
             let reason = "the backend has recovered according to the VIP owner's health check".to_owned();
@@ -200,7 +200,7 @@ mod tests {
             };
             let mut backend = CheckedBackend::new(BackendId(1), "web/be1", (2, 1), Up);
             record(&mut backend, Failed);
-            backend.handle_recovery_seen_by_owner(&report);
+            backend.withdraw_stale_down_report(&report);
             for outcome in later_results {
                 record(&mut backend, *outcome);
             }

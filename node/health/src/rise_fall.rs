@@ -25,13 +25,13 @@ pub struct RiseFallCounter {
     health: Health,
     /// The number of consecutive check results that contradict the health state: failures while up,
     /// or passes while down. While the state is `unknown`, failures are counted.
-    results_toward_state_change: u32,
+    consecutive_contradicting_results: u32,
 }
 
 impl RiseFallCounter {
     /// Creates a counter in the state `health`. A threshold of 0 is treated as 1.
     pub fn new(rise: u32, fall: u32, health: Health) -> Self {
-        RiseFallCounter { rise: rise.max(1), fall: fall.max(1), health, results_toward_state_change: 0 }
+        RiseFallCounter { rise: rise.max(1), fall: fall.max(1), health, consecutive_contradicting_results: 0 }
     }
 
     /// Returns the current health state.
@@ -47,19 +47,19 @@ impl RiseFallCounter {
             Health::Unknown => false,
         };
         if agrees {
-            self.results_toward_state_change = 0;
+            self.consecutive_contradicting_results = 0;
             return None;
         }
-        self.results_toward_state_change += 1;
+        self.consecutive_contradicting_results += 1;
         let (needed, next) = match (self.health, success) {
             (Health::Unknown, true) => (1, Health::Up),
             (Health::Unknown, false) | (Health::Up, _) => (self.fall, Health::Down),
             (Health::Down, _) => (self.rise, Health::Up),
         };
-        if self.results_toward_state_change < needed {
+        if self.consecutive_contradicting_results < needed {
             return None;
         }
-        self.results_toward_state_change = 0;
+        self.consecutive_contradicting_results = 0;
         self.health = next;
         Some(next)
     }

@@ -7,7 +7,7 @@
 //!
 //! **Timing.** First checks start immediately, so that a new cluster serves traffic as soon as its
 //! backends respond. They are [`DELAY_BETWEEN_INITIAL_CHECKS`] apart, and all start within
-//! [`INITIAL_CHECK_SPREAD`]. Once all have started, the second check of each backend runs at a random
+//! [`FIRST_CHECK_STAGGER_WINDOW`]. Once all have started, the second check of each backend runs at a random
 //! point of the next interval. Later checks follow after the interval ±10 %. This keeps the checks
 //! of many backends and of several balancers from synchronising. All timing uses the monotonic
 //! clock.
@@ -15,7 +15,7 @@
 //! **Overload.** At most [`MAX_CHECK_RATE_PER_CPU`] checks start per second and CPU, and at most
 //! [`MAX_ACTIVE_CHECKS`] are active at once. Other checks wait, so intervals grow but no backend
 //! appears slow. A backend whose latest result contradicts its health state skips the queue
-//! ([`EXTRA_CHECKS_FOR_STATE_CHANGES`]), and its next checks run early to make up for the delay. A dead backend
+//! ([`MAX_EXTRA_RISE_FALL_CHECKS`]), and its next checks run early to make up for the delay. A dead backend
 //! is therefore detected as quickly as in a small installation.
 //!
 //! **Local network failures.** While an interface of the data path has no link, and for
@@ -54,10 +54,10 @@ pub const MAX_ACTIVE_CHECKS: usize = 256;
 /// The number of health checks that may run in addition to [`MAX_ACTIVE_CHECKS`]. This capacity is
 /// reserved for backends that may be changing state, such as a backend that is up but failed its
 /// latest check.
-const EXTRA_CHECKS_FOR_STATE_CHANGES: usize = 64;
+const MAX_EXTRA_RISE_FALL_CHECKS: usize = 64;
 /// A health check that has waited this long for a response no longer counts towards
 /// [`MAX_ACTIVE_CHECKS`]. A waiting check uses only one or two file descriptors.
-const CHECK_COUNTS_AS_IDLE_AFTER: Duration = Duration::from_millis(20);
+const CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(20);
 /// The maximum number of checks in flight, including idle ones. It is high so that a rack of dead
 /// backends does not delay other checks. Checks never use more than a quarter of the file
 /// descriptor limit.
@@ -67,11 +67,11 @@ pub const DELAY_BETWEEN_INITIAL_CHECKS: Duration = Duration::from_millis(2);
 /// The first health checks of newly added backends are staggered over at most this time, if the
 /// machine is fast enough. With more than 1500 backends, the delay between the checks is shortened
 /// to fit.
-pub const INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(3);
+pub const FIRST_CHECK_STAGGER_WINDOW: Duration = Duration::from_secs(3);
 /// A node staggers its first health checks over this time if another node owns the backends' VIP
-/// group. The time is longer than [`INITIAL_CHECK_SPREAD`], so that the owner's checks, which
+/// group. The time is longer than [`FIRST_CHECK_STAGGER_WINDOW`], so that the owner's checks, which
 /// decide the health state, are answered first.
-const NON_OWNER_INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(10);
+const STANDBY_FIRST_CHECK_STAGGER_WINDOW: Duration = Duration::from_secs(10);
 /// The longest time that a new backend's second health check is postponed. It is postponed until
 /// the first checks of all other new backends have started.
 const MAX_WAIT_FOR_INITIAL_CHECKS: Duration = Duration::from_secs(10);
@@ -102,7 +102,7 @@ pub struct CheckTarget {
     /// other node to mark the backend down.
     pub initial_health: Health,
     /// Whether another node, the owner of the backend's group, decides the backend's health.
-    pub is_owned_by_other_node: bool,
+    pub other_node_decides_health: bool,
 }
 
 impl CheckTarget {
@@ -178,7 +178,7 @@ impl Probe for NetworkProber {
 /// Runs the health checks of a set of backends that can change at any time.
 pub struct HealthChecker {
     runtime: Handle,
-    shared_task_state: Arc<SharedTaskState>,
+    shared_task_state: Arc<HealthCheckTaskContext>,
     check_registry: Mutex<CheckRegistry>,
     rng_seed: u64,
 }
@@ -207,12 +207,12 @@ struct CheckSubscribers {
 }
 
 /// The state that all check tasks share.
-struct SharedTaskState {
+struct HealthCheckTaskContext {
     probe: Arc<dyn Probe>,
     on_health_change: HealthCallback,
     in_flight_permits: Semaphore,
     active_check_permits: Semaphore,
-    confirmation_check_permits: Semaphore,
+    extra_rise_fall_check_permits: Semaphore,
     check_rate_limiter: CheckRateLimiter,
     /// Failures count only for checks that started at or after this time. If it is `None`, no
     /// failure counts.
@@ -248,7 +248,7 @@ impl CheckRateLimiter {
     }
 }
 
-impl SharedTaskState {
+impl HealthCheckTaskContext {
     fn should_count_result(&self, outcome: Outcome, began: Instant) -> bool {
         match outcome {
             Outcome::Passed => true,
@@ -262,12 +262,12 @@ impl HealthChecker {
     /// Creates a checker without backends. Tasks run on `runtime`, and `seed` makes the jitter
     /// reproducible.
     pub fn new(runtime: Handle, probe: Arc<dyn Probe>, report: HealthCallback, seed: u64) -> Self {
-        let common = Arc::new(SharedTaskState {
+        let common = Arc::new(HealthCheckTaskContext {
             probe,
             on_health_change: report,
             in_flight_permits: Semaphore::new(max_checks_in_flight()),
             active_check_permits: Semaphore::new(MAX_ACTIVE_CHECKS),
-            confirmation_check_permits: Semaphore::new(EXTRA_CHECKS_FOR_STATE_CHANGES),
+            extra_rise_fall_check_permits: Semaphore::new(MAX_EXTRA_RISE_FALL_CHECKS),
             check_rate_limiter: CheckRateLimiter::new(),
             ignore_failures_before: Mutex::new(Some(Instant::now())),
         });
@@ -299,9 +299,8 @@ impl HealthChecker {
                     lock(&backend).rename(&target.name);
                     let has_recovered =
                         before.initial_health == Health::Down && target.initial_health == Health::Up;
-                    if has_recovered && target.is_owned_by_other_node {
-                        lock(&backend)
-                            .handle_recovery_seen_by_owner(&self.shared_task_state.on_health_change);
+                    if has_recovered && target.other_node_decides_health {
+                        lock(&backend).withdraw_stale_down_report(&self.shared_task_state.on_health_change);
                     }
                     running.backends.insert(id, (target, backend));
                     continue;
@@ -329,7 +328,7 @@ impl HealthChecker {
                 None => lock(&backend).mark_up_without_check(&self.shared_task_state.on_health_change),
                 Some(check) => {
                     let known = running.checks.entry(check).or_insert_with_key(|check| {
-                        let new = if target.is_owned_by_other_node { &mut elsewhere } else { &mut new };
+                        let new = if target.other_node_decides_health { &mut elsewhere } else { &mut new };
                         new.push((check.clone(), id));
                         CheckTask { subscribers: Arc::default(), task: None }
                     });
@@ -354,8 +353,8 @@ impl HealthChecker {
                 task.abort();
             }
         }
-        self.start_check_tasks(&mut running, new, INITIAL_CHECK_SPREAD);
-        self.start_check_tasks(&mut running, elsewhere, NON_OWNER_INITIAL_CHECK_SPREAD);
+        self.start_check_tasks(&mut running, new, FIRST_CHECK_STAGGER_WINDOW);
+        self.start_check_tasks(&mut running, elsewhere, STANDBY_FIRST_CHECK_STAGGER_WINDOW);
     }
 
     /// Starts a task for each new health check. The first runs of the checks are staggered over the
@@ -458,7 +457,7 @@ fn max_checks_in_flight() -> usize {
 /// All checks that were added together hold a clone of `begins`, and each drops its clone when it
 /// first runs.
 async fn run_check_task(
-    common: Arc<SharedTaskState>,
+    common: Arc<HealthCheckTaskContext>,
     check: DeduplicatedCheck,
     subscribers: Arc<CheckSubscribers>,
     first: Duration,
@@ -492,12 +491,12 @@ async fn run_check_task(
             tokio::time::sleep_until(common.check_rate_limiter.reserve_start_time()).await;
         }
         let permits =
-            if is_suspect { &common.confirmation_check_permits } else { &common.active_check_permits };
+            if is_suspect { &common.extra_rise_fall_check_permits } else { &common.active_check_permits };
         let permit = permits.acquire().await.expect("the semaphore is never closed");
         let is_first = begins.take().map(|begins| first_round = Some(begins.subscribe())).is_some();
         let began = Instant::now();
         let mut probe = common.probe.check(&check);
-        let result = match tokio::time::timeout(CHECK_COUNTS_AS_IDLE_AFTER, &mut probe).await {
+        let result = match tokio::time::timeout(CHECK_IDLE_THRESHOLD, &mut probe).await {
             Ok(result) => result,
             Err(_) => {
                 drop(permit);

@@ -46,7 +46,7 @@ fn check_targets(service: &ServiceState, decided_elsewhere: bool) -> impl Iterat
     service.configured_backends().map(move |b| CheckTarget {
         backend: b.id,
         initial_health: b.health,
-        is_owned_by_other_node: decided_elsewhere,
+        other_node_decides_health: decided_elsewhere,
         ..check_target(&service.config, &b.config)
     })
 }
@@ -67,7 +67,7 @@ pub fn check_target(service: &Service, backend: &Backend) -> CheckTarget {
             && service.http.as_ref().is_some_and(|http| http.backend_proxy_protocol),
         check_settings: service.health.clone(),
         initial_health: Health::Unknown,
-        is_owned_by_other_node: false,
+        other_node_decides_health: false,
     }
 }
 

@@ -159,7 +159,7 @@ impl DataPath for DataPathAdapter {
     }
 
     fn flow_sync_source_nodes(&self) -> Option<Vec<NodeId>> {
-        self.flow_sync().map(FlowSync::nodes_fully_synced_from)
+        self.flow_sync().map(FlowSync::peers_that_sent_all_flows)
     }
 
     fn groups_awaiting_vip_move(&self) -> Vec<GroupId> {
@@ -194,18 +194,18 @@ impl InstallStatus {
 /// Many log entries, such as events and changes of membership or ownership, do not affect the
 /// tables. For these entries the installer only advances the installed index.
 pub struct ForwardingTableInstaller {
-    inbox: Arc<InstallerInbox>,
+    inbox: Arc<TableInstallQueue>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct InstallerInbox {
-    state: Mutex<InstallerInboxState>,
+struct TableInstallQueue {
+    state: Mutex<TableInstallQueueState>,
     changed_condvar: Condvar,
 }
 
 #[derive(Default)]
-struct InstallerInboxState {
+struct TableInstallQueueState {
     newest_cluster_state: Option<Arc<State>>,
     stop_requested: bool,
     status: InstallStatus,
@@ -223,7 +223,7 @@ impl ForwardingTableInstaller {
         installed: impl Fn() + Send + 'static,
         report: impl Fn(&InstallStatus) + Send + 'static,
     ) -> std::io::Result<ForwardingTableInstaller> {
-        let inbox = Arc::new(InstallerInbox::default());
+        let inbox = Arc::new(TableInstallQueue::default());
         let worker = TableInstallWorker {
             data_path: path,
             inbox: inbox.clone(),
@@ -264,8 +264,8 @@ impl Drop for ForwardingTableInstaller {
     }
 }
 
-impl InstallerInbox {
-    fn lock(&self) -> MutexGuard<'_, InstallerInboxState> {
+impl TableInstallQueue {
+    fn lock(&self) -> MutexGuard<'_, TableInstallQueueState> {
         self.state.lock().expect("the installer's lock is not poisoned")
     }
 
@@ -327,7 +327,7 @@ fn lease_needs_newer_tables(state: &State, installed: u64) -> bool {
 
 struct TableInstallWorker {
     data_path: Arc<DataPathAdapter>,
-    inbox: Arc<InstallerInbox>,
+    inbox: Arc<TableInstallQueue>,
     on_installed: Box<dyn Fn() + Send>,
     on_status_change: Box<dyn Fn(&InstallStatus) + Send>,
     /// The forwarding plan from which the data path's current tables were built. Its revision may

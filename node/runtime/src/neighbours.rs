@@ -13,7 +13,7 @@ use std::time::Duration;
 use komainu_cluster::state::State;
 use komainu_packet::announce::ConflictRecord;
 use komainu_packet::lane::{LinkInfo, SharedPacketDataPath};
-use komainu_packet::segment::SegmentProbe;
+use komainu_packet::segment::ArpNdpProber;
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Document;
@@ -55,7 +55,7 @@ pub fn probe_addresses(lane: &SharedPacketDataPath, addresses: &[IpAddr]) -> Vec
 fn probe_link(link: &LinkInfo, addresses: &[IpAddr], gateways: &[IpAddr]) -> Vec<Neighbour> {
     let Some(own) = link.mac else { return Vec::new() };
     let probed = addresses.iter().chain(gateways).copied();
-    let found = match SegmentProbe::open(&link.name)
+    let found = match ArpNdpProber::open(&link.name)
         .and_then(|s| s.resolve_mac_addresses(own, probed, PROBE_TIMEOUT))
     {
         Ok(found) => found,

@@ -56,13 +56,13 @@ impl LocalSubnets {
 
     /// Returns whether `vip` is known to be outside the subnets of all interfaces of the data path.
     pub fn is_vip_outside_subnets(&self, vip: IpAddr) -> bool {
-        self.subnets_if_vip_is_outside(vip).is_some()
+        self.format_subnets_if_vip_outside(vip).is_some()
     }
 
     /// Formats the local subnets of the VIP's address family if none of them contains `vip`.
     /// Returns `None` if the service interface has no known subnet of that family, because the VIP
     /// may belong there.
-    fn subnets_if_vip_is_outside(&self, vip: IpAddr) -> Option<String> {
+    fn format_subnets_if_vip_outside(&self, vip: IpAddr) -> Option<String> {
         LocalSubnets::list_subnets_if_none_contains(&self.service_subnets, vip)
             .and_then(|_| LocalSubnets::list_subnets_if_none_contains(&self.all_subnets, vip))
     }
@@ -140,7 +140,7 @@ pub fn non_unicast_addresses(document: &Document, own: &LocalSubnets) -> Vec<(Ip
 pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<FieldWarning> {
     let warning = |(path, is_vip, address): (String, bool, IpAddr)| {
         let data = if is_vip {
-            let networks = own.subnets_if_vip_is_outside(address)?;
+            let networks = own.format_subnets_if_vip_outside(address)?;
             ChangeWarning::VipNotLocal { address: address.to_string(), networks }
         } else {
             let networks = LocalSubnets::list_subnets_if_none_contains(&own.all_subnets, address)?;
@@ -154,13 +154,13 @@ pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<F
 /// Baseline traffic counters for addresses that were announced as routes. After a switch to
 /// `announce = "arp"`, only traffic above the baseline shows that an address is reachable.
 #[derive(Debug, Default)]
-pub struct RoutedTraffic {
+pub struct RoutedAddressTrafficBaselines {
     /// The value of each address's traffic counter at the time its route was withdrawn, or `None`
     /// while the address is still announced as a route.
     counters_at_route_withdrawal: Mutex<HashMap<IpAddr, Option<u64>>>,
 }
 
-impl RoutedTraffic {
+impl RoutedAddressTrafficBaselines {
     /// Records which addresses are routed, and forgets the addresses that no group has.
     fn update_routed_addresses(&self, state: &State) {
         let mut counts = self.counters_at_route_withdrawal.lock().unwrap_or_else(PoisonError::into_inner);
@@ -196,7 +196,7 @@ pub fn status_warnings(
     state: &State,
     me: NodeId,
     own: &LocalSubnets,
-    routed: &RoutedTraffic,
+    routed: &RoutedAddressTrafficBaselines,
     counters: impl FnOnce() -> Vec<BackendCounters>,
 ) -> Vec<Warning> {
     routed.update_routed_addresses(state);
@@ -205,7 +205,7 @@ pub fn status_warnings(
     for group in state.groups.iter().filter(|g| g.owner == Some(me)) {
         let sum = |vip: Option<IpAddr>, of: fn(&BackendCounters) -> u64| -> u64 {
             let of_group = |id: u32| {
-                let mut services = state.forwarded_services().filter(|s| s.group == group.id);
+                let mut services = state.services_for_data_path().filter(|s| s.group == group.id);
                 services.any(|s| s.id.0 == id && vip.is_none_or(|vip| s.config.vip == vip))
             };
             counters.iter().filter(|c| of_group(c.service)).map(of).sum()
@@ -227,7 +227,7 @@ pub fn status_warnings(
         // warning about an unreachable VIP would never clear.
         for vip in group.config.vips.iter().filter(|_| !group.config.delivers_to_host_stack()) {
             if let Some(known) = own
-                .subnets_if_vip_is_outside(*vip)
+                .format_subnets_if_vip_outside(*vip)
                 .filter(|_| routed.is_idle_since_route_withdrawal(*vip, sum(Some(*vip), |c| c.new_flows)))
             {
                 warnings.push(Warning::VipOutsideNetwork {

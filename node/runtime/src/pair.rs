@@ -19,16 +19,16 @@ use komainu_config::node::{Fabric, Pair};
 use komainu_config::{NodeConfig, document};
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_packet::netlink;
-use komainu_packet::segment::{SegmentProbe, SegmentProbeResult, SegmentSocket};
+use komainu_packet::segment::{ArpNdpProbeResult, ArpNdpProber, SegmentSocket};
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::{EventData, Warning};
 use komainu_proto::domain::{Announce, NodeId, Role};
 use komainu_view::node_names::node_name;
 
 /// The subdirectory of `data_dir` in which discarded changes are saved.
-const ORPHANED_CHANGES_DIR: &str = "aside";
+const DISCARDED_CHANGES_DIR: &str = "aside";
 /// The maximum number of files with discarded changes that `komainu status` lists.
-const MAX_LISTED_ORPHANED_FILES: usize = 8;
+const MAX_LISTED_DISCARDED_CHANGE_FILES: usize = 8;
 /// The delay before a service network probe is retried after a send error.
 const NETWORK_PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause before a cluster event about discarded changes is proposed again after a failure.
@@ -43,9 +43,9 @@ pub fn is_two_node_cluster(config: &NodeConfig) -> bool {
 /// Records whether a heartbeat from the peer has arrived over the service network since this
 /// process started.
 #[derive(Clone, Debug, Default)]
-pub struct PeerSeenFlag(Arc<AtomicBool>);
+pub struct PeerHeartbeatSeenFlag(Arc<AtomicBool>);
 
-impl PeerSeenFlag {
+impl PeerHeartbeatSeenFlag {
     /// Returns whether the two balancers may be on different networks. This is the case if a VIP
     /// group is announced as routes and no peer heartbeat has arrived over the service network.
     fn may_be_on_different_networks(&self, state: &State) -> bool {
@@ -59,7 +59,7 @@ impl PeerSeenFlag {
 ///
 /// # Errors
 /// Fails if the heartbeat socket on the service interface cannot be opened.
-pub fn pair_settings(config: &NodeConfig, contact: &PeerSeenFlag) -> io::Result<PairSettings> {
+pub fn pair_settings(config: &NodeConfig, contact: &PeerHeartbeatSeenFlag) -> io::Result<PairSettings> {
     let data_dir = config.data_dir.clone();
     let keep = move |orphaned: &OrphanedChanges| match save_orphaned_changes(
         &data_dir,
@@ -115,7 +115,7 @@ pub fn arbiter_address(
     config: &NodeConfig,
     lane: &SharedPacketDataPath,
     state: &State,
-    contact: &PeerSeenFlag,
+    contact: &PeerHeartbeatSeenFlag,
 ) -> Result<IpAddr, &'static str> {
     if contact.may_be_on_different_networks(state) {
         return Err("the two nodes may be on different networks: VIPs are announced as routes, and no \
@@ -124,7 +124,7 @@ pub fn arbiter_address(
     gateway_to_probe(config, Some(lane)).ok_or("set `gateway` under [service] in the node file")
 }
 
-struct ServiceNetworkChannel(SegmentSocket, PeerSeenFlag);
+struct ServiceNetworkChannel(SegmentSocket, PeerHeartbeatSeenFlag);
 
 impl BackupHeartbeatPath for ServiceNetworkChannel {
     fn fd(&self) -> BorrowedFd<'_> {
@@ -151,12 +151,12 @@ pub async fn serve_network_probe_requests(
     config: NodeConfig,
     lane: SharedPacketDataPath,
     cluster: ClusterHandle,
-    contact: PeerSeenFlag,
+    contact: PeerHeartbeatSeenFlag,
 ) {
     let Some(service) = config.service_network.clone() else { return };
     let (mut wanted, duration) =
         (cluster.watch_network_probe_needed(), network_probe_duration(&config.failover_timing));
-    let mut probe: Option<SegmentProbe> = None;
+    let mut probe: Option<ArpNdpProber> = None;
     loop {
         if !*wanted.borrow_and_update() {
             if let Some(used) = probe.take() {
@@ -177,9 +177,9 @@ pub async fn serve_network_probe_requests(
         let interface = service.interface.clone();
         let opened = probe.take();
         let began = boot_time_now();
-        let found = tokio::task::spawn_blocking(move || -> io::Result<(SegmentProbe, SegmentProbeResult)> {
+        let found = tokio::task::spawn_blocking(move || -> io::Result<(ArpNdpProber, ArpNdpProbeResult)> {
             let own = own.ok_or(io::ErrorKind::NotFound)?;
-            let probe = opened.map_or_else(|| SegmentProbe::open(&interface), Ok)?;
+            let probe = opened.map_or_else(|| ArpNdpProber::open(&interface), Ok)?;
             let found = probe.probe(own, gateway, &vips, duration)?;
             Ok((probe, found))
         });
@@ -220,7 +220,7 @@ fn boot_time_now() -> Instant {
 /// Saves discarded changes as a configuration file that `komainu apply` accepts. Returns the path
 /// once the file is synced to disk.
 fn save_orphaned_changes(data_dir: &Path, orphaned: &OrphanedChanges, wall_ms: u64) -> io::Result<PathBuf> {
-    let dir = data_dir.join(ORPHANED_CHANGES_DIR);
+    let dir = data_dir.join(DISCARDED_CHANGES_DIR);
     fs::create_dir_all(&dir)?;
     let name = match orphaned.base_revision {
         Some(_) => format!("term-{}", orphaned.abandoned_timeline_id),
@@ -228,7 +228,7 @@ fn save_orphaned_changes(data_dir: &Path, orphaned: &OrphanedChanges, wall_ms: u
     };
     let (path, temporary) = (dir.join(format!("{name}.toml")), dir.join(format!(".{name}.tmp")));
     let mut file = File::create(&temporary)?;
-    file.write_all(format_orphaned_changes(orphaned, wall_ms).as_bytes())?;
+    file.write_all(format_discarded_changes(orphaned, wall_ms).as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary, &path)?;
     File::open(&dir)?.sync_all()?;
@@ -236,7 +236,7 @@ fn save_orphaned_changes(data_dir: &Path, orphaned: &OrphanedChanges, wall_ms: u
     Ok(path)
 }
 
-fn format_orphaned_changes(orphaned: &OrphanedChanges, wall_ms: u64) -> String {
+fn format_discarded_changes(orphaned: &OrphanedChanges, wall_ms: u64) -> String {
     use std::fmt::Write as _;
     let moment = komainu_view::render::time::format_timestamp;
     let OrphanedChanges {
@@ -276,8 +276,8 @@ fn format_orphaned_changes(orphaned: &OrphanedChanges, wall_ms: u64) -> String {
 }
 
 /// Returns the files of discarded changes that have not been deleted.
-pub fn orphaned_change_files(data_dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(data_dir.join(ORPHANED_CHANGES_DIR)).into_iter().flatten().flatten();
+pub fn list_discarded_change_files(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data_dir.join(DISCARDED_CHANGES_DIR)).into_iter().flatten().flatten();
     let mut files: Vec<PathBuf> =
         entries.map(|e| e.path()).filter(|p| p.extension().is_some_and(|e| e == "toml")).collect();
     files.sort();
@@ -286,7 +286,7 @@ pub fn orphaned_change_files(data_dir: &Path) -> Vec<PathBuf> {
 
 /// Proposes one cluster event for each file of discarded changes on this node, so that every node
 /// shows it.
-pub async fn report_orphaned_files(data_dir: PathBuf, cluster: ClusterHandle) {
+pub async fn report_discarded_change_files(data_dir: PathBuf, cluster: ClusterHandle) {
     let mut views = cluster.cluster_view_watch();
     let mut could_propose = false;
     loop {
@@ -296,10 +296,11 @@ pub async fn report_orphaned_files(data_dir: PathBuf, cluster: ClusterHandle) {
         let (report_all, dir) = (can_propose && !could_propose, data_dir.clone());
         could_propose = can_propose;
         if report_all {
-            let files =
-                tokio::task::spawn_blocking(move || orphaned_change_files(&dir)).await.unwrap_or_default();
+            let files = tokio::task::spawn_blocking(move || list_discarded_change_files(&dir))
+                .await
+                .unwrap_or_default();
             for file in files {
-                if !report_orphaned_file(&file, &view, &cluster).await {
+                if !report_discarded_change_file(&file, &view, &cluster).await {
                     could_propose = false;
                     tokio::time::sleep(CLUSTER_EVENT_RETRY_DELAY).await;
                 }
@@ -311,7 +312,7 @@ pub async fn report_orphaned_files(data_dir: PathBuf, cluster: ClusterHandle) {
     }
 }
 
-async fn report_orphaned_file(file: &Path, view: &ClusterView, cluster: &ClusterHandle) -> bool {
+async fn report_discarded_change_file(file: &Path, view: &ClusterView, cluster: &ClusterHandle) -> bool {
     let shown = file.display().to_string();
     let data = EventData::ChangesSetAside { file: shown.clone() };
     let reported = view.state.events.iter().any(|e| e.data == data && e.subject == view.node.name);
@@ -364,7 +365,7 @@ pub fn pair_warnings(
             });
         }
     }
-    let named = saved_files.iter().take(MAX_LISTED_ORPHANED_FILES).map(|file| {
+    let named = saved_files.iter().take(MAX_LISTED_DISCARDED_CHANGE_FILES).map(|file| {
         let file = file.display();
         Warning::ChangesSetAside { file: file.to_string() }
     });
@@ -453,8 +454,8 @@ mod tests {
         assert!(text.contains("#   5 "), "{text}");
         // Saving again after a crash overwrites the same file.
         save_orphaned_changes(dir.path(), &orphaned, 1_700_000_002_000).unwrap();
-        assert_eq!(orphaned_change_files(dir.path()), [path]);
-        assert!(orphaned_change_files(Path::new("/nonexistent")).is_empty());
+        assert_eq!(list_discarded_change_files(dir.path()), [path]);
+        assert!(list_discarded_change_files(Path::new("/nonexistent")).is_empty());
     }
 
     /// Returns the view of node 1 when its peer is unreachable and the probe gave this result.
@@ -536,7 +537,7 @@ mod tests {
             state.apply(1, &komainu_cluster::state::Command::from_leader(0, change)).unwrap();
             state
         };
-        let contact = PeerSeenFlag::default();
+        let contact = PeerHeartbeatSeenFlag::default();
         assert!(
             contact.may_be_on_different_networks(&state("route"))
                 && !contact.may_be_on_different_networks(&state("arp"))

@@ -33,7 +33,7 @@ pub struct ForwardingPlanOutcome {
 pub fn build_forwarding_plan(state: &State) -> ForwardingPlanOutcome {
     let mut omitted = Vec::new();
     let mut services = Vec::with_capacity(state.services.len());
-    for service in state.forwarded_services() {
+    for service in state.services_for_data_path() {
         match forwarding_mode(&service.config) {
             Some(mode) => services.push(service_forwarding_plan(service, mode)),
             None => omitted.push(Warning::ModeUnsupported {
@@ -142,8 +142,8 @@ fn service_forwarding_plan(service: &ServiceState, mode: Mode) -> ServicePlan {
         backends: service.backends.iter().map(|b| backend_forwarding_plan(service, b)).collect(),
         client_rules: client_access_rules(config),
         client_rate_limit: config.client_rate.unwrap_or(0),
-        always_look_up_flows: service.any_maglev_slot_may_have_old_flows(),
-        maglev_keyed_by_address: service.tables_keyed_by_address(),
+        always_look_up_flows: service.has_overlapping_weight_changes(),
+        maglev_keyed_by_address: service.maglev_tables_hash_backend_address(),
     }
 }
 
@@ -182,7 +182,7 @@ fn backend_forwarding_plan(service: &ServiceState, backend: &BackendState) -> Ba
         address: backend.config.address,
         port: backend.config.port,
         weight: service.weight(backend),
-        previous_maglev_weight: service.weight_before_transition(backend),
+        previous_maglev_weight: service.weight_in_previous_maglev_table(backend),
         alive: service.keeps_existing_flows(backend),
         is_removed_from_config: backend.gone,
     }

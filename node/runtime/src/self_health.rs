@@ -25,7 +25,7 @@ use komainu_cluster::state::State;
 use komainu_health::probe::NetworkProber;
 use komainu_health::rise_fall::RiseFallCounter;
 use komainu_packet::lane::{LinkInfo, SharedPacketDataPath};
-use komainu_packet::segment::SegmentProbe;
+use komainu_packet::segment::ArpNdpProber;
 use komainu_proto::domain::{CheckType, Health, HealthCheck};
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
@@ -180,7 +180,7 @@ impl GatewayReachability {
 impl ArbiterStatus {
     /// Returns whether this node has a host to probe for connectivity, but that host is not known
     /// to be up. The node's health may then depend on the results of the other balancers.
-    fn is_in_doubt(&self) -> bool {
+    fn is_connectivity_unconfirmed(&self) -> bool {
         self.arbiter.is_some() && self.health != Some(Health::Up)
     }
 
@@ -231,8 +231,10 @@ pub async fn monitor_node_health(
                 announce_failure(),
                 &others_reach,
             );
-            let may_pause =
-                signals_changes && now.is_eligible() && !status.is_in_doubt() && !has_routing_warning();
+            let may_pause = signals_changes
+                && now.is_eligible()
+                && !status.is_connectivity_unconfirmed()
+                && !has_routing_warning();
             if before.as_ref() != Some(&now) {
                 report(now.clone());
                 before = Some(now);
@@ -296,13 +298,13 @@ fn assess_health(
 /// group again. If no node has all its links, a whole network is down: clients cannot reach the
 /// backends on it, so the failed checks must count.
 #[derive(Debug, Default)]
-pub struct LinkDownCheckFailureFilter {
+pub struct LinkDownHealthCheckSuppressor {
     /// The time at which the link outage began. An outage means that a backend-side link of this
     /// node is down and every other node also has a link down.
     link_down_since: Option<Instant>,
 }
 
-impl LinkDownCheckFailureFilter {
+impl LinkDownHealthCheckSuppressor {
     /// Returns whether failed health checks count at `now`.
     ///
     /// `other_has_all_links` is true if another balancer has all its links. `cut_off` is true if
@@ -380,7 +382,7 @@ struct GatewayCheck {
     ping_prober: NetworkProber,
     /// The ARP and neighbour discovery socket. It stays open while pings fail, because opening and
     /// closing it takes some milliseconds.
-    arp_ndp_probe: Option<SegmentProbe>,
+    arp_ndp_probe: Option<ArpNdpProber>,
     /// The address that replied most recently, which is pinged first.
     last_responder: Option<IpAddr>,
 }
@@ -429,7 +431,7 @@ impl GatewayCheck {
         let own = service.mac.ok_or_else(|| format!("{interface} has no MAC address"))?;
         let (opened, asked) = (self.arp_ndp_probe.take(), addresses.to_vec());
         let resolved = tokio::task::spawn_blocking(move || -> std::io::Result<_> {
-            let segment_probe = opened.map_or_else(|| SegmentProbe::open(&interface), Ok)?;
+            let segment_probe = opened.map_or_else(|| ArpNdpProber::open(&interface), Ok)?;
             let found = segment_probe.resolve_mac_addresses(own, asked, GATEWAY_MAC_RESOLVE_TIMEOUT)?;
             Ok((segment_probe, found.keys().next().copied()))
         });
@@ -483,7 +485,7 @@ mod tests {
         for (health, is_new) in [(Health::Up, true), (Health::Up, false), (Health::Down, true)] {
             reachability.set_status(sample_arbiter_status(gateway.clone(), health));
             assert_eq!(take_signal(), is_new, "{health}");
-            assert_eq!(reachability.status().is_in_doubt(), health == Health::Down);
+            assert_eq!(reachability.status().is_connectivity_unconfirmed(), health == Health::Down);
         }
         let waker = Waker::from(Arc::clone(&reachability.change_signal));
         assert!(!take_signal());
@@ -590,7 +592,7 @@ mod tests {
         };
         let (in_part, cut_off, whole) = (with(true, false), with(false, true), with(true, true));
         let began = Instant::now();
-        let mut trust = LinkDownCheckFailureFilter::default();
+        let mut trust = LinkDownHealthCheckSuppressor::default();
         let mut counts = |health: &SelfHealth, other_has_all_links, ms| {
             trust.should_count_failures(health, other_has_all_links, false, began + Duration::from_millis(ms))
         };

@@ -13,7 +13,7 @@ use komainu_proto::domain::Role;
 use komainu_runtime::flow_sync::flow_sync_address;
 use nix::sys::statfs::statfs;
 
-use super::report::{CheckCaller, Finding, FindingLevel};
+use super::report::{Finding, FindingLevel, MachineCheckCaller};
 use super::systemd_unit::{PathAccess, SystemdUnit};
 
 /// File systems whose contents do not survive a reboot (magic numbers from statfs(2)).
@@ -152,20 +152,20 @@ fn test_directory_write(dir: &Path) -> Result<DirectoryWriteTest, (PathBuf, io::
 pub(super) fn check_listeners(
     config: &NodeConfig,
     running: bool,
-    asker: CheckCaller,
+    asker: MachineCheckCaller,
     findings: &mut Vec<Finding>,
 ) {
     if running {
         let socket = config.admin_socket_path();
         let socket = socket.display();
         findings.push(match asker {
-            CheckCaller::Operator => Finding::ok(
+            MachineCheckCaller::Operator => Finding::ok(
                 "listeners",
                 format!(
                     "the listen addresses were not checked, because a daemon is already running (on {socket})"
                 ),
             ),
-            CheckCaller::Daemon => Finding::fail(
+            MachineCheckCaller::Daemon => Finding::fail(
                 "run_dir",
                 format!("another komainu is running here and listens on {socket}"),
                 "stop the other daemon first, or give this daemon its own run_dir",

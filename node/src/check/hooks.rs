@@ -6,13 +6,13 @@ use std::path::Path;
 use komainu_config::NodeConfig;
 
 use super::systemd_unit::{PathAccess, SystemdUnit};
-use super::{CheckCaller, Finding, FindingLevel};
+use super::{Finding, FindingLevel, MachineCheckCaller};
 
 /// Checks that the daemon can execute each hook. An unusable hook fails `komainu check`, but is
 /// only a warning at startup, because a node without its hooks can still serve its groups.
 pub(super) fn check_hooks(
     config: &NodeConfig,
-    caller: CheckCaller,
+    caller: MachineCheckCaller,
     unit: Option<&SystemdUnit>,
 ) -> Vec<Finding> {
     let Some(hooks) = &config.group_hooks else { return Vec::new() };
@@ -21,7 +21,7 @@ pub(super) fn check_hooks(
         let path = path.as_deref()?;
         let hidden = unit.and_then(|unit| unit.check_access(key, path, PathAccess::Read));
         let mut finding = hidden.unwrap_or_else(|| check_script(key, path));
-        if caller == CheckCaller::Daemon && finding.level == FindingLevel::Fail {
+        if caller == MachineCheckCaller::Daemon && finding.level == FindingLevel::Fail {
             finding.level = FindingLevel::Warn;
         }
         Some(finding)
@@ -67,14 +67,14 @@ mod tests {
         );
         let config = NodeConfig::parse("node.toml", &text).unwrap();
         let level = |caller| check_hooks(&config, caller, None)[0].level;
-        assert_eq!(level(CheckCaller::Operator), FindingLevel::Fail);
-        assert_eq!(level(CheckCaller::Daemon), FindingLevel::Warn);
+        assert_eq!(level(MachineCheckCaller::Operator), FindingLevel::Fail);
+        assert_eq!(level(MachineCheckCaller::Daemon), FindingLevel::Warn);
         fs::write(&script, "#!/bin/sh\n").unwrap();
         for (mode, expected) in
             [(0o644, FindingLevel::Fail), (0o777, FindingLevel::Warn), (0o755, FindingLevel::Ok)]
         {
             fs::set_permissions(&script, Permissions::from_mode(mode)).unwrap();
-            assert_eq!(level(CheckCaller::Operator), expected, "{mode:o}");
+            assert_eq!(level(MachineCheckCaller::Operator), expected, "{mode:o}");
         }
     }
 }

@@ -112,7 +112,7 @@ pub(super) fn check_rp_filter(lane: &AfPacketConfig, findings: &mut Vec<Finding>
 }
 
 /// Returns whether an interface has an IPv4 gateway and only /32 IPv4 addresses.
-pub(super) fn has_only_host_prefixes(interface: &str) -> bool {
+pub(super) fn has_gateway_without_ipv4_subnet(interface: &str) -> bool {
     let Ok(snapshot) = netlink::read_snapshot_once() else { return false };
     let Some(link) = snapshot.link(interface) else { return false };
     let mut own = snapshot.addresses_of(link.index).into_iter().filter(|(a, _)| a.is_ipv4()).peekable();

@@ -32,7 +32,7 @@ use std::path::Path;
 
 use komainu_cluster::store;
 use komainu_packet::lane::af_packet::{AfPacketConfig, Severity};
-use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfTestLoad};
+use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfPreflightLoadPolicy};
 use komainu_packet::lane::{self, DataPathKind};
 use komainu_packet::plan::Protocol;
 use komainu_proto::diagnostics::Warning;
@@ -40,7 +40,7 @@ use komainu_proto::diagnostics::Warning;
 use komainu_config::node::{Fabric, LaneChoice, Pair};
 use komainu_config::{ConfigError, NodeConfig};
 use komainu_runtime::pair;
-pub use report::{CheckCaller, Finding, FindingLevel, Report};
+pub use report::{Finding, FindingLevel, MachineCheckCaller, Report};
 pub use routing::ROUTING_DAEMON_CHECK_LABEL as ROUTING_DAEMON;
 
 use cloud::Cloud;
@@ -50,7 +50,7 @@ use systemd_unit::SystemdUnit;
 pub fn slow_data_path_warning(choice: &komainu_packet::lane::kernel::DataPathChoice) -> Option<Warning> {
     Some(Warning::SlowerDataPath {
         data_path: choice.kind.as_str().to_owned(),
-        preferred: choice.unavailable_preferred_kind?.as_str().to_owned(),
+        preferred: choice.unavailable_preferred_data_path?.as_str().to_owned(),
         reason: choice.reason.clone(),
     })
 }
@@ -62,7 +62,7 @@ pub fn check_node_file(path: &Path, has_http: bool) -> Report {
     let unit = SystemdUnit::for_node_file(path);
     let run = || match NodeConfig::load(path) {
         Ok(config) => {
-            let mut report = run_checks(&config, CheckCaller::Operator, unit.as_ref());
+            let mut report = run_checks(&config, MachineCheckCaller::Operator, unit.as_ref());
             if config.service_network.is_some() {
                 report.findings.push(proxy::check_haproxy(unit.as_ref(), has_http));
                 report.findings.extend(routing::check_routing_daemon(&config.routing));
@@ -79,7 +79,7 @@ pub fn check_node_file(path: &Path, has_http: bool) -> Report {
 }
 
 /// Checks the machine against a valid node file, using the privileges of this process.
-pub fn check_machine(config: &NodeConfig, asker: CheckCaller) -> Report {
+pub fn check_machine(config: &NodeConfig, asker: MachineCheckCaller) -> Report {
     run_checks(config, asker, None)
 }
 
@@ -88,14 +88,14 @@ pub fn check_machine(config: &NodeConfig, asker: CheckCaller) -> Report {
 pub fn setup_blockers(config: &NodeConfig) -> Vec<Finding> {
     let mut findings = Vec::new();
     dirs_and_listeners::check_directories(config, None, &mut findings);
-    dirs_and_listeners::check_listeners(config, false, CheckCaller::Operator, &mut findings);
+    dirs_and_listeners::check_listeners(config, false, MachineCheckCaller::Operator, &mut findings);
     findings.retain(|finding| finding.level == FindingLevel::Fail);
     findings
 }
 
 /// Runs all machine checks. `unit` is the systemd unit that will run the daemon, if the caller is
 /// not the daemon itself.
-fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit>) -> Report {
+fn run_checks(config: &NodeConfig, asker: MachineCheckCaller, unit: Option<&SystemdUnit>) -> Report {
     let mut findings =
         vec![Finding::ok("node file", format!("{} is valid", config.config_file_path.display()))];
     if let Some(unit) = unit {
@@ -103,14 +103,14 @@ fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit
     }
     let running = dirs_and_listeners::daemon_is_running(config);
     let trial = match asker {
-        CheckCaller::Operator => EbpfTestLoad::Load,
-        CheckCaller::Daemon => EbpfTestLoad::Skip,
+        MachineCheckCaller::Operator => EbpfPreflightLoadPolicy::Load,
+        MachineCheckCaller::Daemon => EbpfPreflightLoadPolicy::Skip,
     };
     let choice = choose_data_path(config, trial, asker);
     if let (Some(mut lane), Some(choice)) = (data_path_config(config), &choice) {
         // The daemon waits for a missing interface to appear. `komainu check` reports the interface
         // instead, because its name may be mistyped.
-        lane.allow_missing_interfaces &= asker == CheckCaller::Daemon;
+        lane.allow_missing_interfaces &= asker == MachineCheckCaller::Daemon;
         findings.push(match slow_data_path_warning(choice) {
             Some(warning) => Finding::warn("lane", warning.to_string(), ""),
             None => Finding::ok("lane", format!("{}: {}", choice.kind.as_str(), choice.reason)),
@@ -176,7 +176,11 @@ pub fn data_path_interfaces(config: &NodeConfig) -> Vec<&str> {
 /// Returns the data path to run and the reason, or `None` on a witness. If the machine rejects the
 /// configured data path, for example after a kernel update, the daemon falls back to the next best
 /// one.
-fn choose_data_path(config: &NodeConfig, trial: EbpfTestLoad, asker: CheckCaller) -> Option<DataPathChoice> {
+fn choose_data_path(
+    config: &NodeConfig,
+    trial: EbpfPreflightLoadPolicy,
+    asker: MachineCheckCaller,
+) -> Option<DataPathChoice> {
     let kind = match config.service_network.as_ref()?.data_path {
         LaneChoice::Auto => return Some(kernel::choose_data_path(&data_path_config(config)?, trial)),
         LaneChoice::Xdp => DataPathKind::Xdp,
@@ -184,8 +188,8 @@ fn choose_data_path(config: &NodeConfig, trial: EbpfTestLoad, asker: CheckCaller
         LaneChoice::AfPacket => DataPathKind::AfPacket,
     };
     Some(match asker {
-        CheckCaller::Operator => DataPathChoice::explicit(kind),
-        CheckCaller::Daemon => kernel::choose_configured_data_path(kind, &data_path_config(config)?),
+        MachineCheckCaller::Operator => DataPathChoice::explicit(kind),
+        MachineCheckCaller::Daemon => kernel::choose_configured_data_path(kind, &data_path_config(config)?),
     })
 }
 
@@ -224,7 +228,7 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
                 to another node"
         );
         findings.push(Finding::warn(subject, text, action));
-    } else if machine::has_only_host_prefixes(&service.interface) {
+    } else if machine::has_gateway_without_ipv4_subnet(&service.interface) {
         let text = "the interface has only /32 addresses, so it has no neighbours; gratuitous ARP cannot move a VIP \
              to another node";
         findings.push(Finding::warn(subject, text, action));
@@ -269,7 +273,7 @@ fn config_error_findings(error: &ConfigError) -> Vec<Finding> {
 fn check_data_path(
     kind: DataPathKind,
     lane: &AfPacketConfig,
-    trial: EbpfTestLoad,
+    trial: EbpfPreflightLoadPolicy,
     findings: &mut Vec<Finding>,
 ) {
     for found in lane::run_preflight_checks(kind, lane, trial) {

@@ -83,5 +83,5 @@ fn check_privileges(unit: Option<&SystemdUnit>) -> Result<(), ProblemAndRemedy> 
             action,
         ));
     }
-    process::run_as_user_ids().map(drop).map_err(|error| (error.to_string(), INSTALL_COMMAND))
+    process::haproxy_uid_and_gid().map(drop).map_err(|error| (error.to_string(), INSTALL_COMMAND))
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 /// Whether the checks are run by `komainu check` or by the starting daemon. An already running
 /// daemon is an error only in the second case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckCaller {
+pub enum MachineCheckCaller {
     /// An operator who runs `komainu check`.
     Operator,
     /// The daemon, during startup.

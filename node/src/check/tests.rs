@@ -34,7 +34,7 @@ fn findings_with_subject<'a>(report: &'a Report, subject: &str) -> Vec<&'a Findi
 #[test]
 fn valid_witness_passes_and_leaves_no_files() {
     let fixture = CheckFixture::new();
-    let report = check_machine(&fixture.witness_config(""), CheckCaller::Operator);
+    let report = check_machine(&fixture.witness_config(""), MachineCheckCaller::Operator);
     assert!(report.has_passed(), "{report}");
     assert_eq!(std::fs::read_dir(fixture.dir.path()).unwrap().count(), 0);
     assert!(findings_with_subject(&report, "data_dir")[0].text.contains("will be created"));
@@ -63,7 +63,7 @@ fn port_in_use_is_reported() {
         udp.local_addr().unwrap(),
         tcp.local_addr().unwrap()
     ));
-    let report = check_machine(&config, CheckCaller::Operator);
+    let report = check_machine(&config, MachineCheckCaller::Operator);
     assert_eq!(report.failures().count(), 2, "{report}");
     assert!(
         findings_with_subject(&report, "cluster.listen")
@@ -79,7 +79,7 @@ fn non_local_listen_address_is_reported() {
     let fixture = CheckFixture::new();
     let report = check_machine(
         &fixture.witness_config("[metrics]\nlisten = \"203.0.113.1:7802\"\n"),
-        CheckCaller::Operator,
+        MachineCheckCaller::Operator,
     );
     assert!(
         findings_with_subject(&report, "metrics.listen")[0].suggested_fix.contains("ip address"),
@@ -93,8 +93,8 @@ fn running_daemon_fails_the_check_only_for_a_second_daemon() {
     let config = fixture.witness_config("");
     std::fs::create_dir(&config.run_dir).unwrap();
     let _socket = UnixListener::bind(config.admin_socket_path()).unwrap();
-    assert!(check_machine(&config, CheckCaller::Operator).has_passed());
-    let report = check_machine(&config, CheckCaller::Daemon);
+    assert!(check_machine(&config, MachineCheckCaller::Operator).has_passed());
+    let report = check_machine(&config, MachineCheckCaller::Daemon);
     assert!(report.failures().any(|f| f.text.contains("another komainu is running")), "{report}");
 }
 
@@ -103,7 +103,7 @@ fn data_dir_that_is_a_file_is_reported() {
     let fixture = CheckFixture::new();
     let config = fixture.witness_config("");
     std::fs::write(&config.data_dir, "a file").unwrap();
-    let report = check_machine(&config, CheckCaller::Operator);
+    let report = check_machine(&config, MachineCheckCaller::Operator);
     assert!(report.failures().any(|f| f.subject == "data_dir"), "{report}");
 }
 
@@ -111,7 +111,7 @@ fn data_dir_that_is_a_file_is_reported() {
 fn missing_interface_is_reported() {
     let fixture = CheckFixture::new();
     let config: NodeConfig = balancer_config(&fixture);
-    let report = check_machine(&config, CheckCaller::Operator);
+    let report = check_machine(&config, MachineCheckCaller::Operator);
     assert!(
         report.failures().any(|f| f.subject == "interface nosuch0" && f.text.contains("does not exist")),
         "{report}"

@@ -267,10 +267,10 @@ fn list_backends(output: &Output, state: StatusResponse, only: Option<String>) -
         services = vec![status::find_service(&services, &only)?.clone()];
     }
     if output.is_json() {
-        let backends: Vec<json::ListedBackend> = services
+        let backends: Vec<json::BackendListJsonRow> = services
             .into_iter()
             .flat_map(|s| {
-                s.backends.into_iter().map(move |b| json::ListedBackend {
+                s.backends.into_iter().map(move |b| json::BackendListJsonRow {
                     service: s.name.clone(),
                     backend: json::to_cli_json(&b),
                 })

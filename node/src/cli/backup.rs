@@ -29,7 +29,7 @@ use super::args::{BackupCommand, ClientArgs};
 use super::connect::Client;
 use super::output::Output;
 use super::status;
-use crate::check::{self, CheckCaller, FindingLevel};
+use crate::check::{self, FindingLevel, MachineCheckCaller};
 use crate::cli::setup;
 use crate::cli::setup::file::CreatedFiles;
 
@@ -262,7 +262,7 @@ async fn restore(
     }
     let node_file = backup.node_file.display();
     let config = NodeConfig::load(&backup.node_file)?;
-    let report = check::check_machine(&config, CheckCaller::Operator);
+    let report = check::check_machine(&config, MachineCheckCaller::Operator);
     let found = report.findings.iter().filter(|f| f.level != FindingLevel::Ok);
     let found: Vec<String> = found.map(ToString::to_string).collect();
     if !report.has_passed() && !no_start {
@@ -291,7 +291,7 @@ async fn restore(
     setup::service::enable_and_start_systemd_unit(&backup.node_file, &instead)?;
     written.keep_on_disk();
     let mut client = setup::wait_for_daemon(&config.run_dir).await?;
-    for (id, role, name) in peers_and_saved_members(&config, &backup.members) {
+    for (id, role, name) in other_nodes_of_restored_cluster(&config, &backup.members) {
         match setup::request_join_code(&mut client, id.0, Some(role)).await {
             Ok(invited) => output.print_progress(&format!(
                 "run on {} (a {role}), within {}: sudo komainu setup --name {name} --join {}",
@@ -317,7 +317,10 @@ async fn restore(
 /// members that joined later. Peers keep their IDs from the node file. A peer is matched to a
 /// member in the backup by address first, because a replacement machine has the same address but a
 /// new ID.
-fn peers_and_saved_members(config: &NodeConfig, members: &[SavedMember]) -> Vec<(NodeId, Role, String)> {
+fn other_nodes_of_restored_cluster(
+    config: &NodeConfig,
+    members: &[SavedMember],
+) -> Vec<(NodeId, Role, String)> {
     let peers = config.cluster.iter().flat_map(|cluster| &cluster.peers);
     let named = peers.map(|peer| {
         let member = members.iter().find(|m| m.address == peer.address.to_string());

@@ -83,7 +83,7 @@ pub async fn submit_configuration(
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
         };
-        let problems = error_details::problems_from_status(&status);
+        let problems = error_details::error_details_from_grpc_status(&status);
         if !problems.is_empty() {
             return Err(CliError::Failed(problems.iter().map(&describe).collect()));
         }

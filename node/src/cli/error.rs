@@ -51,7 +51,7 @@ impl CliError {
 
 impl From<tonic::Status> for CliError {
     fn from(status: tonic::Status) -> Self {
-        let problems = error_details::problems_from_status(&status);
+        let problems = error_details::error_details_from_grpc_status(&status);
         if problems.is_empty() && status.code() == tonic::Code::NotFound {
             CliError::NotFound(format_grpc_status(&status))
         } else if problems.is_empty() {

@@ -61,10 +61,10 @@ async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntr
     for entry in entries {
         let new = match cached.take() {
             Some((revision, document)) if revision == entry.revision => document,
-            _ => configuration_at(client, entry.revision).await?,
+            _ => fetch_revision_if_available(client, entry.revision).await?,
         };
         let previous = entry.revision.saturating_sub(1);
-        let old = configuration_at(client, previous).await?;
+        let old = fetch_revision_if_available(client, previous).await?;
         summaries
             .push(old.as_ref().zip(new).map(|(old, new)| edit::summarize(&edit::diff_documents(old, &new))));
         cached = Some((previous, old));
@@ -95,7 +95,7 @@ async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntr
 async fn show_revision(client: &Client, output: &Output, entry: &HistoryEntry) -> Result<(), CliError> {
     let revision = entry.revision;
     let (_, new) = document::fetch_config_revision(client, Some(revision)).await?;
-    let old = configuration_at(client, revision.saturating_sub(1)).await?;
+    let old = fetch_revision_if_available(client, revision.saturating_sub(1)).await?;
     let changes = old.map(|old| edit::diff_documents(&old, &new));
     let value = RevisionJson {
         entry: json::to_cli_json(entry),
@@ -118,7 +118,7 @@ async fn show_revision(client: &Client, output: &Output, entry: &HistoryEntry) -
 
 /// Returns the configuration of a revision, or `None` if the node has discarded it or this version
 /// cannot decode it. Revision 0 is the empty configuration of a new cluster.
-async fn configuration_at(client: &Client, revision: u64) -> Result<Option<Document>, CliError> {
+async fn fetch_revision_if_available(client: &Client, revision: u64) -> Result<Option<Document>, CliError> {
     if revision == 0 {
         return Ok(Some(Document::default()));
     }

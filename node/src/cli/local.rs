@@ -16,7 +16,7 @@ use super::complete;
 use super::output::Output;
 use crate::check;
 use crate::daemon;
-use crate::daemon::RunError;
+use crate::daemon::FatalDaemonError;
 
 /// Runs the daemon until a signal stops it.
 ///
@@ -34,7 +34,7 @@ pub fn run_daemon(file: &Path) -> Result<ExitCode, CliError> {
 /// Reports why the daemon exited: as a log record if the log format is JSON, and otherwise as a
 /// plain error line. Both go through the log writer, so that a full stderr pipe cannot delay the
 /// exit.
-fn report_daemon_exit_error(format: LogFormat, error: &RunError) -> ExitCode {
+fn report_daemon_exit_error(format: LogFormat, error: &FatalDaemonError) -> ExitCode {
     for line in error.to_string().lines() {
         match format {
             LogFormat::Human => logging::print_error(&format!("komainu: {line}\n")),

@@ -13,7 +13,7 @@ use komainu_proto::admin::{
 use komainu_view::build::{self, VERSION};
 use komainu_view::json;
 use komainu_view::render::keywords;
-use komainu_view::render::nagios::{PluginState, plugin_output};
+use komainu_view::render::nagios::{NagiosCheckStatus, plugin_output};
 use komainu_view::render::selection::ServiceSelection;
 use komainu_view::render::table::Table;
 use komainu_view::render::{status as text, time};
@@ -91,21 +91,21 @@ pub async fn print_cluster_status(
 }
 
 /// Prints the overall health as a Nagios plugin does, and returns the state for the exit status.
-pub async fn run_nagios_check(node: &ClientArgs, output: &Output) -> PluginState {
+pub async fn run_nagios_check(node: &ClientArgs, output: &Output) -> NagiosCheckStatus {
     let query = async { fetch_cluster_status(&mut Client::connect(node).await?).await };
     // The exit status carries the result even if the output cannot be written.
     let error = match tokio::time::timeout(NAGIOS_CHECK_TIMEOUT, query).await {
         Ok(Ok(status)) => {
             let _ = output.print_json_or_text(&json::to_cli_json(&status), || plugin_output(&status));
-            return PluginState::from_status(&status);
+            return NagiosCheckStatus::from_status(&status);
         }
         Ok(Err(CliError::Failed(lines))) => lines.join("; "),
         Ok(Err(_)) => "the node returned no status".to_owned(),
         Err(_) => format!("the node did not respond within {} s", NAGIOS_CHECK_TIMEOUT.as_secs()),
     };
     let value = serde_json::json!({ "health": { "state": "unknown", "headline": error } });
-    let _ = output.print_json_or_text(&value, || PluginState::Unknown.headline(&error) + "\n");
-    PluginState::Unknown
+    let _ = output.print_json_or_text(&value, || NagiosCheckStatus::Unknown.headline(&error) + "\n");
+    NagiosCheckStatus::Unknown
 }
 
 /// Returns whether the daemon of this node file has any service that needs HAProxy.

@@ -238,7 +238,7 @@ pub async fn upgrade_local_node(
         ));
     }
     if before.services.iter().any(|service| Mode::from_wire(service.mode).is_ok_and(Mode::is_proxied)) {
-        wait_for_proxy_connections(&mut client, output, &own, drain).await?;
+        wait_until_proxy_is_drained(&mut client, output, &own, drain).await?;
     }
     if service::is_systemd_unit_running() {
         output.print_progress(&format!("{own}: restarting the service"));
@@ -277,7 +277,7 @@ pub async fn upgrade_local_node(
 }
 
 /// Waits for at most `limit` until no connection uses the proxy of the node `own`.
-async fn wait_for_proxy_connections(
+async fn wait_until_proxy_is_drained(
     client: &mut Client,
     output: &Output,
     own: &str,

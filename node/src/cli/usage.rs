@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use komainu_view::render::nagios::PluginState;
+use komainu_view::render::nagios::NagiosCheckStatus;
 
 use super::args::Cli;
 
@@ -50,7 +50,7 @@ pub fn print_usage_error(error: &clap::Error) -> ExitCode {
         // For `status --check`, exit with the Nagios state UNKNOWN. A monitoring system would read
         // the usual exit status 2 as an outage.
         if ["status", "--check"].iter().all(|wanted| words.iter().any(|word| word == wanted)) {
-            return ExitCode::from(PluginState::Unknown as u8);
+            return ExitCode::from(NagiosCheckStatus::Unknown as u8);
         }
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))

@@ -4,7 +4,7 @@ use crate::check::Finding;
 
 /// The reason why the daemon failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
-pub enum RunError {
+pub enum FatalDaemonError {
     /// The startup checks found errors in the node file or on the machine.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
     ChecksFailed(Vec<Finding>),

@@ -50,8 +50,8 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::check::interface_lock::ClaimedInterfaces;
-use crate::check::{self, CheckCaller, FindingLevel};
-pub use error::RunError;
+use crate::check::{self, FindingLevel, MachineCheckCaller};
+pub use error::FatalDaemonError;
 use node::Node;
 
 /// The time limit for a graceful shutdown. The handover takes a few hundred milliseconds plus the
@@ -74,7 +74,7 @@ const OPEN_FILE_LIMIT: u64 = 65_536;
 ///
 /// # Errors
 /// Fails if the node cannot start or a component stops unexpectedly.
-pub fn run_until_stop_signal(config: NodeConfig) -> Result<ExitCode, RunError> {
+pub fn run_until_stop_signal(config: NodeConfig) -> Result<ExitCode, FatalDaemonError> {
     logging::start_logging(&config.log);
     abort_on_panic();
     let choice = run_startup_checks(&config)?;
@@ -89,7 +89,7 @@ pub fn run_until_stop_signal(config: NodeConfig) -> Result<ExitCode, RunError> {
         .thread_name("komainu-tokio")
         .enable_all()
         .build()
-        .map_err(|source| RunError::SystemCallFailed {
+        .map_err(|source| FatalDaemonError::SystemCallFailed {
             context: "failed to start the async runtime".to_owned(),
             source,
         })?;
@@ -100,7 +100,7 @@ pub fn run_until_stop_signal(config: NodeConfig) -> Result<ExitCode, RunError> {
 }
 
 /// Starts the node, waits for a signal or a failure, and shuts the node down.
-async fn run_node(config: NodeConfig, choice: Option<DataPathChoice>) -> Result<ExitCode, RunError> {
+async fn run_node(config: NodeConfig, choice: Option<DataPathChoice>) -> Result<ExitCode, FatalDaemonError> {
     let mut signals = UnixSignalListeners::new()?;
     let mut node = Node::start(&config, choice).await?;
     tracing::info!(
@@ -161,8 +161,8 @@ async fn stop_node(node: &mut Node, config: &NodeConfig, limit: Duration) {
 }
 
 /// Runs the same checks as `komainu check`, and returns the data path to use.
-fn run_startup_checks(config: &NodeConfig) -> Result<Option<DataPathChoice>, RunError> {
-    let report = check::check_machine(config, CheckCaller::Daemon);
+fn run_startup_checks(config: &NodeConfig) -> Result<Option<DataPathChoice>, FatalDaemonError> {
+    let report = check::check_machine(config, MachineCheckCaller::Daemon);
     for finding in &report.findings {
         match finding.level {
             FindingLevel::Ok => tracing::debug!("{finding}"),
@@ -172,7 +172,11 @@ fn run_startup_checks(config: &NodeConfig) -> Result<Option<DataPathChoice>, Run
         }
     }
     let failures: Vec<_> = report.failures().cloned().collect();
-    if failures.is_empty() { Ok(report.data_path_choice) } else { Err(RunError::ChecksFailed(failures)) }
+    if failures.is_empty() {
+        Ok(report.data_path_choice)
+    } else {
+        Err(FatalDaemonError::ChecksFailed(failures))
+    }
 }
 
 /// Reserves the interfaces to which this process attaches an eBPF program, so that no other daemon
@@ -180,11 +184,11 @@ fn run_startup_checks(config: &NodeConfig) -> Result<Option<DataPathChoice>, Run
 fn claim_interfaces(
     config: &NodeConfig,
     choice: Option<&DataPathChoice>,
-) -> Result<Option<ClaimedInterfaces>, RunError> {
+) -> Result<Option<ClaimedInterfaces>, FatalDaemonError> {
     let in_kernel = choice.is_some_and(|choice| choice.kind != DataPathKind::AfPacket);
     let claim =
         in_kernel.then(|| ClaimedInterfaces::acquire(&check::data_path_interfaces(config))).transpose();
-    claim.map_err(|taken| RunError::ChecksFailed(vec![taken]))
+    claim.map_err(|taken| FatalDaemonError::ChecksFailed(vec![taken]))
 }
 
 /// Raises the soft limit on open files. The default of 1024 exists only for programs that use
@@ -244,9 +248,9 @@ struct UnixSignalListeners {
 }
 
 impl UnixSignalListeners {
-    fn new() -> Result<UnixSignalListeners, RunError> {
+    fn new() -> Result<UnixSignalListeners, FatalDaemonError> {
         let listen = |kind| {
-            signal(kind).map_err(|source| RunError::SystemCallFailed {
+            signal(kind).map_err(|source| FatalDaemonError::SystemCallFailed {
                 context: "failed to install the signal handlers".to_owned(),
                 source,
             })

@@ -35,7 +35,7 @@ use komainu_http::proxy::{ProxyNetwork, ProxyStatistics, ProxySupervisor};
 use komainu_packet::lane::kernel::DataPathChoice;
 use komainu_packet::lane::{self, SharedPacketDataPath};
 use komainu_packet::time::BootTime;
-use komainu_packet::vip_routes::{RouteDeadline, VipRoutes};
+use komainu_packet::vip_routes::{SharedVipRouteDeadline, VipRoutes};
 use komainu_proto::cluster::invitation_server::InvitationServer;
 use komainu_proto::diagnostics::Warning;
 use komainu_runtime::backend_dns::BackendResolver;
@@ -50,7 +50,7 @@ use komainu_runtime::pair;
 use komainu_runtime::readiness::{self, ReadinessSources, TrackedChecks};
 use komainu_runtime::routing::monitor::RoutingMonitor;
 use komainu_runtime::self_health;
-use komainu_runtime::self_health::{ConnectivityArbiter, GatewayReachability, LinkDownCheckFailureFilter};
+use komainu_runtime::self_health::{ConnectivityArbiter, GatewayReachability, LinkDownHealthCheckSuppressor};
 use komainu_runtime::uplinks::UplinkMonitor;
 use komainu_runtime::vip_probe::{self, VipProbes};
 use komainu_system::listener_retry::UnavailableListeners;
@@ -60,7 +60,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::service::Routes;
 
-use super::error::RunError;
+use super::error::FatalDaemonError;
 use super::hooks::HookSupervisor;
 use super::node_status::{DataPathStatus, NodeStatus};
 use super::stall_detector;
@@ -80,8 +80,8 @@ pub(super) struct Node {
     admin_api_stop_sender: watch::Sender<bool>,
     /// The admin API task, which ends within a bounded time after `stop_admin`. It is `None` once
     /// the task has ended.
-    admin_task: Option<JoinHandle<RunError>>,
-    tasks: JoinSet<RunError>,
+    admin_task: Option<JoinHandle<FatalDaemonError>>,
+    tasks: JoinSet<FatalDaemonError>,
     /// Reports the death of this process to the other nodes.
     crash_monitor: Option<Monitor>,
     hook_supervisor: Option<Arc<HookSupervisor>>,
@@ -102,23 +102,26 @@ impl Node {
     ///
     /// # Errors
     /// Returns the first failure, after stopping the components that had already started.
-    pub(super) async fn start(config: &NodeConfig, choice: Option<DataPathChoice>) -> Result<Node, RunError> {
+    pub(super) async fn start(
+        config: &NodeConfig,
+        choice: Option<DataPathChoice>,
+    ) -> Result<Node, FatalDaemonError> {
         let started = Instant::now();
         let missing = UnavailableListeners::new(store::creator_node_id(&config.data_dir).is_some());
         let listeners = Listeners::open(config, &missing).await?;
         let of = config.clone();
         let console = missing
             .open_listener_with_retry("console", move || Console::open(&of))
-            .map_err(RunError::Console)?;
+            .map_err(FatalDaemonError::Console)?;
         let address = config.metrics;
         let metrics_listener = missing.open_listener_with_retry("metrics", move || {
             let Some(address) = address else { return Ok(None) };
             let context = format!("metrics.listen: failed to listen on {address}");
             metrics::listen(address)
                 .map(Some)
-                .map_err(|source| RunError::SystemCallFailed { context, source })
+                .map_err(|source| FatalDaemonError::SystemCallFailed { context, source })
         })?;
-        let contact = pair::PeerSeenFlag::default();
+        let contact = pair::PeerHeartbeatSeenFlag::default();
         let mut settings = build_cluster_settings(config, &contact)?;
         let (lane, lane_reason, data_path_warning) = match (choice, data_path_config(config)) {
             (Some(choice), Some(settings)) => {
@@ -173,7 +176,7 @@ impl Node {
         let cluster = shell::start(settings, cluster_data_path, queries.clone())?;
         queries.attach_cluster(cluster.clone());
         stall_detector::start_stall_detector(cluster.clone()).map_err(|source| {
-            RunError::SystemCallFailed {
+            FatalDaemonError::SystemCallFailed {
                 context: "failed to start the thread that detects a stalled daemon".to_owned(),
                 source,
             }
@@ -189,7 +192,7 @@ impl Node {
                 path.data_path_state(),
                 cluster.cluster_view_watch(),
             );
-            match flow_sync.map_err(|source| RunError::SystemCallFailed {
+            match flow_sync.map_err(|source| FatalDaemonError::SystemCallFailed {
                 context: "failed to start connection synchronisation".to_owned(),
                 source,
             })? {
@@ -211,7 +214,7 @@ impl Node {
             Some(d) => HookSupervisor::start(config, &cluster, d.data_path_adapter.data_path_state())
                 .map_err(|source| {
                     let context = "failed to start the thread that supervises the hooks".to_owned();
-                    RunError::SystemCallFailed { context, source }
+                    FatalDaemonError::SystemCallFailed { context, source }
                 })?,
             None => None,
         };
@@ -273,7 +276,7 @@ impl Node {
             warning_source: collect_warnings,
             node_details_fn: own_details,
             history_store: HistoryStore::start(&config.data_dir).map_err(|source| {
-                RunError::SystemCallFailed {
+                FatalDaemonError::SystemCallFailed {
                     context: "failed to start the thread that records events and traffic history".to_owned(),
                     source,
                 }
@@ -294,7 +297,7 @@ impl Node {
             if let Some(console) = console.await
                 && let Err(source) = console.start(console_context, until)
             {
-                return RunError::SystemCallFailed {
+                return FatalDaemonError::SystemCallFailed {
                     context: "failed to start the console thread".to_owned(),
                     source,
                 };
@@ -312,7 +315,7 @@ impl Node {
             );
             tasks.spawn(async move {
                 probing.await;
-                RunError::ComponentStopped("the VIP probe task")
+                FatalDaemonError::ComponentStopped("the VIP probe task")
             });
         }
         if let Some(d) = data_path.as_ref().filter(|_| !delivery.is_routed()) {
@@ -323,7 +326,7 @@ impl Node {
             );
             tasks.spawn(async move {
                 watching.await;
-                RunError::ComponentStopped(
+                FatalDaemonError::ComponentStopped(
                     "the task that resends gratuitous ARP and neighbour \
                     advertisements",
                 )
@@ -333,7 +336,7 @@ impl Node {
             let running = owner_hook::owner::run_owner_hook_loop(hook, delivery.clone(), cluster.clone());
             tasks.spawn(async move {
                 running.await;
-                RunError::ComponentStopped("the owner hook task")
+                FatalDaemonError::ComponentStopped("the owner hook task")
             });
             let following = owner_hook::former_owner::track_outgoing_address_moves(
                 d.data_path_adapter.clone(),
@@ -341,7 +344,9 @@ impl Node {
             );
             tasks.spawn(async move {
                 following.await;
-                RunError::ComponentStopped("the task that tracks VIP moves made by the [owner_hook] script")
+                FatalDaemonError::ComponentStopped(
+                    "the task that tracks VIP moves made by the [owner_hook] script",
+                )
             });
         }
         if let Some(service) = &config.service_network {
@@ -349,17 +354,19 @@ impl Node {
             let scanning = uplink_monitor.run(listed, cluster.clone());
             tasks.spawn(async move {
                 scanning.await;
-                RunError::ComponentStopped("the task that looks for uplinks missing from the node file")
+                FatalDaemonError::ComponentStopped(
+                    "the task that looks for uplinks missing from the node file",
+                )
             });
         }
         let reporting = komainu_admin::alerting::run_alert_sender(context.clone());
         tasks.spawn(async move {
             reporting.await;
-            RunError::ComponentStopped("the alerting task")
+            FatalDaemonError::ComponentStopped("the alerting task")
         });
         let admin = tokio::spawn(async move {
             match listeners.serve(context, stopped).await {
-                Ok(()) => RunError::ComponentStopped("the admin API"),
+                Ok(()) => FatalDaemonError::ComponentStopped("the admin API"),
                 Err(error) => error.into(),
             }
         });
@@ -368,7 +375,7 @@ impl Node {
             match metrics_listener.await {
                 Some(listener) => {
                     let _ = metrics::serve(listener, facts, guard).await;
-                    RunError::ComponentStopped("the metrics endpoint")
+                    FatalDaemonError::ComponentStopped("the metrics endpoint")
                 }
                 None => std::future::pending().await,
             }
@@ -407,18 +414,18 @@ impl Node {
             );
             tasks.spawn(async move {
                 probing_proxies.await;
-                RunError::ComponentStopped("the task that probes the other balancers' proxies")
+                FatalDaemonError::ComponentStopped("the task that probes the other balancers' proxies")
             });
             let measuring = readiness::run_readiness_reporter(sources, cluster.clone());
             tasks.spawn(async move {
                 measuring.await;
-                RunError::ComponentStopped("the task that measures this node's readiness")
+                FatalDaemonError::ComponentStopped("the task that measures this node's readiness")
             });
             tasks.spawn(watch_own_health(config, d, cluster.clone(), speaker.clone(), self_health));
             let polling = speaker.poll_daemon(config.routing.clone(), cluster.clone());
             tasks.spawn(async move {
                 polling.await;
-                RunError::ComponentStopped("the task that polls the routing daemon")
+                FatalDaemonError::ComponentStopped("the task that polls the routing daemon")
             });
             // Probe the service network even if the node file no longer describes a two-node
             // cluster. A node that was in standalone mode must check at startup whether another
@@ -436,7 +443,7 @@ impl Node {
                 std::future::pending().await
             });
             if pair::is_two_node_cluster(config) {
-                let reporting = pair::report_orphaned_files(config.data_dir.clone(), cluster.clone());
+                let reporting = pair::report_discarded_change_files(config.data_dir.clone(), cluster.clone());
                 tasks.spawn(async move {
                     reporting.await;
                     // This task ends only when the cluster layer stops, which
@@ -475,7 +482,7 @@ impl Node {
     }
 
     /// Waits until a component stops unexpectedly. Cancel-safe.
-    pub(super) async fn wait_for_failure(&mut self) -> RunError {
+    pub(super) async fn wait_for_failure(&mut self) -> FatalDaemonError {
         let admin = async {
             match &mut self.admin_task {
                 Some(admin) => admin.await,
@@ -493,7 +500,7 @@ impl Node {
             Some(Ok(error)) => error,
             // This cannot happen: a panic aborts the process, and no task is cancelled before
             // `stop`.
-            Some(Err(_)) | None => RunError::ComponentStopped("a background task"),
+            Some(Err(_)) | None => FatalDaemonError::ComponentStopped("a background task"),
         }
     }
 
@@ -560,7 +567,7 @@ impl Node {
 fn start_monitor(
     config: &NodeConfig,
     lane: Option<&SharedPacketDataPath>,
-    deadline: Option<Arc<RouteDeadline>>,
+    deadline: Option<Arc<SharedVipRouteDeadline>>,
 ) -> Result<Option<Monitor>, Warning> {
     let Some(cluster) = &config.cluster else { return Ok(None) };
     let leases = lane.and_then(|lane| lane.lease_map_fd());
@@ -576,12 +583,12 @@ fn start_monitor(
 fn start_route_announcements(
     config: &NodeConfig,
     path: &DataPathAdapter,
-) -> Result<Arc<RouteDeadline>, RunError> {
-    let refused = |source| RunError::SystemCallFailed {
+) -> Result<Arc<SharedVipRouteDeadline>, FatalDaemonError> {
+    let refused = |source| FatalDaemonError::SystemCallFailed {
         context: "failed to start announcing VIPs as routes".to_owned(),
         source,
     };
-    let deadline = Arc::new(RouteDeadline::new(config.routing.table).map_err(refused)?);
+    let deadline = Arc::new(SharedVipRouteDeadline::new(config.routing.table).map_err(refused)?);
     let lane = path.data_path();
     let device = lane.tun_ifindex().ok_or_else(|| lane.local_traffic_error().unwrap_or_default());
     path.set_vip_routes(VipRoutes::start(deadline.clone(), device).map_err(refused)?);
@@ -590,8 +597,8 @@ fn start_route_announcements(
 
 fn build_cluster_settings(
     config: &NodeConfig,
-    contact: &pair::PeerSeenFlag,
-) -> Result<ClusterNodeSettings, RunError> {
+    contact: &pair::PeerHeartbeatSeenFlag,
+) -> Result<ClusterNodeSettings, FatalDaemonError> {
     // A single-node cluster has no peers, so it can listen on an ephemeral loopback port.
     let alone = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let address = config.cluster.as_ref().map_or(alone, |c| c.listen);
@@ -606,9 +613,11 @@ fn build_cluster_settings(
         data_dir: config.data_dir.clone(),
         timing: config.failover_timing,
         software_version: build::full_version(),
-        pair_settings: pair::pair_settings(config, contact).map_err(|source| RunError::SystemCallFailed {
-            context: "failed to listen for the peer's heartbeats on the service network".to_owned(),
-            source,
+        pair_settings: pair::pair_settings(config, contact).map_err(|source| {
+            FatalDaemonError::SystemCallFailed {
+                context: "failed to listen for the peer's heartbeats on the service network".to_owned(),
+                source,
+            }
         })?,
         death_notice_memory: None,
         extra_grpc_routes: Routes::default(),
@@ -622,14 +631,14 @@ fn start_data_path(
     secret: Option<ClusterKey>,
     proxy_stats: Arc<ProxyStatistics>,
     install: Arc<Mutex<InstallStatus>>,
-) -> Result<RunningDataPath, RunError> {
+) -> Result<RunningDataPath, FatalDaemonError> {
     // A node with a data path always has a service interface.
     let interface = config.service_network.as_ref().map_or("", |service| &service.interface);
     let network = Arc::new(ProxyNetwork::new(config.id, path.data_path_state().clone(), interface));
     path.set_proxy_network(network.clone());
     let proxy =
         ProxySupervisor::start(config.id, cluster.clone(), network, secret, &config.run_dir, proxy_stats);
-    let proxy = proxy.map_err(|source| RunError::SystemCallFailed {
+    let proxy = proxy.map_err(|source| FatalDaemonError::SystemCallFailed {
         context: "failed to start the thread that supervises HAProxy".to_owned(),
         source,
     })?;
@@ -644,7 +653,7 @@ fn start_data_path(
             *install.lock().expect("a panic aborts the process, so no lock is poisoned") = status.clone();
         },
     )
-    .map_err(|source| RunError::SystemCallFailed {
+    .map_err(|source| FatalDaemonError::SystemCallFailed {
         context: "failed to start the thread that installs the forwarding tables".to_owned(),
         source,
     })?;
@@ -683,12 +692,12 @@ fn watch_own_health(
     cluster: ClusterHandle,
     speaker: Arc<RoutingMonitor>,
     newest: Arc<Mutex<SelfHealth>>,
-) -> impl Future<Output = RunError> + use<> {
+) -> impl Future<Output = FatalDaemonError> + use<> {
     let named = config.service_network.as_ref().and_then(|service| service.gateway);
     let (lane, checker) = (data_path.data_path_adapter.data_path().clone(), data_path.health_checker.clone());
     async move {
         let (trust, reachability) =
-            (Mutex::new(LinkDownCheckFailureFilter::default()), GatewayReachability::default());
+            (Mutex::new(LinkDownHealthCheckSuppressor::default()), GatewayReachability::default());
         let others_reach = || {
             let view = cluster.cluster_view_watch().borrow().clone();
             let mut others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);
@@ -746,7 +755,7 @@ fn watch_own_health(
             () = watched => {}
             () = periodic_update => {}
         }
-        RunError::ComponentStopped("the task that checks this node's health")
+        FatalDaemonError::ComponentStopped("the task that checks this node's health")
     }
 }
 
@@ -755,7 +764,7 @@ fn watch_own_health(
 async fn propagate_cluster_state_changes(
     mut views: watch::Receiver<Arc<ClusterView>>,
     to: Option<(Arc<ForwardingTableInstaller>, Arc<HealthChecker>)>,
-) -> RunError {
+) -> FatalDaemonError {
     let mut line = String::new();
     let mut followed = HealthCheckedServices::default();
     loop {
@@ -774,7 +783,7 @@ async fn propagate_cluster_state_changes(
             line = now;
         }
         if views.changed().await.is_err() {
-            return RunError::ComponentStopped("cluster coordination (Raft and heartbeats)");
+            return FatalDaemonError::ComponentStopped("cluster coordination (Raft and heartbeats)");
         }
     }
 }

@@ -61,7 +61,7 @@ pub(super) struct NodeStatus {
     pub(super) monitor_warning: Box<dyn Fn() -> Option<Warning> + Send + Sync>,
     pub(super) hook_supervisor: Option<Arc<HookSupervisor>>,
     /// In a two-node cluster, whether this node has reached its peer over the service network.
-    pub(super) has_reached_peer: pair::PeerSeenFlag,
+    pub(super) has_reached_peer: pair::PeerHeartbeatSeenFlag,
     pub(super) started_at: Instant,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct DataPathStatus {
     pub(super) health_checker: Arc<HealthChecker>,
     pub(super) tracked_checks: Arc<TrackedChecks>,
     pub(super) vip_probes: Arc<VipProbes>,
-    pub(super) routed_traffic: networks::RoutedTraffic,
+    pub(super) routed_traffic: networks::RoutedAddressTrafficBaselines,
     pub(super) backend_resolver: Arc<BackendResolver>,
     pub(super) address_move_tracker: Arc<AddressMoveTracker>,
     pub(super) routing_monitor: Arc<RoutingMonitor>,
@@ -119,14 +119,14 @@ impl NodeStatus {
             }
             warnings.extend(
                 d.proxy
-                    .error_warning()
+                    .proxy_failure_warning()
                     .into_iter()
                     .chain(d.data_path_adapter.proxy_network_warning())
                     .chain(d.proxy.crash_warning()),
             );
             warnings.extend(d.proxy.certificate_warnings());
             let backends: usize =
-                view.state.forwarded_services().map(|s| s.configured_backends().count()).sum();
+                view.state.services_for_data_path().map(|s| s.configured_backends().count()).sum();
             let lane = d.data_path_adapter.data_path();
             if lane.kind() != DataPathKind::AfPacket && backends > abi::BACKENDS as usize {
                 warnings.push(Warning::TooManyBackends {
@@ -181,7 +181,7 @@ impl NodeStatus {
             warnings.extend(pair::pair_warnings(
                 &view,
                 arbiter,
-                &pair::orphaned_change_files(&self.config.data_dir),
+                &pair::list_discarded_change_files(&self.config.data_dir),
             ));
         }
         warnings

@@ -59,15 +59,16 @@ pub(super) fn start_stall_detector(cluster: ClusterHandle) -> io::Result<()> {
 
 #[derive(Default)]
 struct StallDetector {
-    last_progress: u64,
+    last_progress_counter: u64,
     stalled_checks: u32,
 }
 
 impl StallDetector {
     /// Records the progress counter and returns whether the runtime has stalled.
     fn is_stalled(&mut self, progress: u64) -> bool {
-        self.stalled_checks = if progress == self.last_progress { self.stalled_checks + 1 } else { 0 };
-        self.last_progress = progress;
+        self.stalled_checks =
+            if progress == self.last_progress_counter { self.stalled_checks + 1 } else { 0 };
+        self.last_progress_counter = progress;
         self.stalled_checks >= MAX_STALLED_CHECKS
     }
 }

@@ -8,7 +8,7 @@ use nix::sys::statvfs::statvfs;
 
 /// No low disk space warning is raised while more than this many bytes are free. The Raft store
 /// needs only tens of megabytes.
-const ENOUGH_FREE_BYTES: u64 = 1 << 30;
+const NO_WARNING_FREE_DISK_BYTES: u64 = 1 << 30;
 /// A small disk counts as nearly full if its free space is below its size divided by this number.
 const MAX_DISK_SIZE_TO_FREE_RATIO: u64 = 20;
 
@@ -24,7 +24,7 @@ pub fn low_space_warning(dir: &Path) -> Option<Warning> {
 }
 
 fn is_nearly_full(all: u64, free: u64) -> bool {
-    free < ENOUGH_FREE_BYTES.min(all / MAX_DISK_SIZE_TO_FREE_RATIO)
+    free < NO_WARNING_FREE_DISK_BYTES.min(all / MAX_DISK_SIZE_TO_FREE_RATIO)
 }
 
 #[cfg(test)]

@@ -88,7 +88,7 @@ pub async fn run_program_with_timeout(
 ///
 /// # Errors
 /// Fails like [`run_program_with_timeout`].
-pub async fn run_keeping_children(
+pub async fn run_without_killing_children(
     program: &Path,
     args: &[&str],
     env: &[(&str, &str)],
@@ -284,7 +284,7 @@ mod tests {
         let text =
             "cd \"$0\"; (until [ -e go ] || [ ! -d \"$0\" ]; do sleep 0.02; done; echo late && touch done) &";
         let (args, limit) = (["-c", text, dir.path().to_str().unwrap()], Duration::from_secs(30));
-        assert_eq!(run_keeping_children(Path::new("/bin/sh"), &args, &[], limit).await, Ok(()));
+        assert_eq!(run_without_killing_children(Path::new("/bin/sh"), &args, &[], limit).await, Ok(()));
         fs::write(dir.path().join("go"), "").unwrap();
         let begun = Instant::now();
         while !dir.path().join("done").exists() {

@@ -201,7 +201,7 @@ fn witness_is_rejected_as_a_new_preferred_node_but_stays_valid_in_a_configuratio
 /// not resolve names.
 #[test]
 fn backends_from_dns_are_labelled_and_cannot_be_edited() {
-    const BACKEND_QUERY: &str = "service=web&backend=dns-192.0.2.11-8080";
+    const DNS_BACKEND_QUERY_STRING: &str = "service=web&backend=dns-192.0.2.11-8080";
     let node = Node::start();
     node.add_user("alice", "operator");
     let alice = node.logged_in_browser("alice");
@@ -216,13 +216,13 @@ fn backends_from_dns_are_labelled_and_cannot_be_edited() {
         apply_reviewed_change(&alice, url, &submit_form(&alice, url, &alice.get(url), &pool)).status,
         303
     );
-    let page = alice.get(&format!("/server?{BACKEND_QUERY}"));
+    let page = alice.get(&format!("/server?{DNS_BACKEND_QUERY_STRING}"));
     page.assert_contains(&["This backend comes from DNS", "pool.example:8080", "value=\"drain\""]);
     for offer in ["value=\"remove\"", "value=\"weight\"", "/edit/backend"] {
         assert!(!page.body.contains(offer), "{offer}: {page:?}");
     }
     for action in ["do=remove", "do=weight&weight=2"] {
-        let preview = alice.get(&format!("/act?{action}&{BACKEND_QUERY}"));
+        let preview = alice.get(&format!("/act?{action}&{DNS_BACKEND_QUERY_STRING}"));
         assert!(preview.status == 400 && preview.body.contains("comes from DNS"), "{preview:?}");
     }
     alice.get("/?find=pool.example").assert_contains(&["id=\"v-web\"", "from DNS"]);

@@ -39,7 +39,7 @@ const FIELDS_OMITTED_WHEN_EMPTY: [(&str, &str); 6] = [
     ("Event", "why"),
 ];
 /// The only string field that `--json` prints as `null` when it is empty.
-const FIELD_NULL_WHEN_EMPTY: (&str, &str) = ("ClusterStatus", "leader_name");
+const NULLABLE_JSON_STRING_FIELD: (&str, &str) = ("ClusterStatus", "leader_name");
 /// Fields of a certificate that only `certificate list` fills in. `status --json` leaves them out.
 const CERTIFICATE_LIST_FIELDS: [&str; 2] = ["key", "services"];
 /// Messages that consist of a name and a value. `--json` prints a list of them as one object.
@@ -131,7 +131,7 @@ impl Serialize for MessageJson<'_> {
             match self.dialect {
                 JsonDialect::Api if is_unset || is_unspecified(&value, &field) => {}
                 JsonDialect::Cli if is_empty && FIELDS_OMITTED_WHEN_EMPTY.contains(&name) => {}
-                JsonDialect::Cli if is_unset || (is_empty && name == FIELD_NULL_WHEN_EMPTY) => {
+                JsonDialect::Cli if is_unset || (is_empty && name == NULLABLE_JSON_STRING_FIELD) => {
                     map.serialize_entry(field.name(), &())?
                 }
                 dialect => {
@@ -214,7 +214,7 @@ fn is_name_value_message(kind: &Kind) -> bool {
 
 /// A backend with the name of its service, as `komainu backend list --json` prints it.
 #[derive(Debug, serde::Serialize)]
-pub struct ListedBackend {
+pub struct BackendListJsonRow {
     pub service: String,
     #[serde(flatten)]
     pub backend: MessageJson<'static>,

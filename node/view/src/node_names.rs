@@ -30,7 +30,7 @@ const MAX_NODE_ID: u64 = 65_535;
 
 /// Returns the ID and name of each node whose "node joined" event is still in the event log, newest
 /// first.
-fn joined_nodes(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
+fn nodes_from_join_events(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
     let events = state.events.iter().rev();
     events.filter_map(|event| {
         let EventData::NodeJoined { raft_id: HexId(raft_id), .. } = event.data else { return None };
@@ -44,7 +44,7 @@ pub fn former_member_name(state: &State, id: NodeId) -> Option<String> {
     if state.member(id).is_some() {
         return None;
     }
-    joined_nodes(state).find(|(node, _)| *node == id).map(|(_, name)| name.to_owned())
+    nodes_from_join_events(state).find(|(node, _)| *node == id).map(|(_, name)| name.to_owned())
 }
 
 /// Returns an ID above those of all known current and former nodes, or `None` if the IDs are
@@ -52,6 +52,6 @@ pub fn former_member_name(state: &State, id: NodeId) -> Option<String> {
 pub fn next_node_id(view: &ClusterView) -> Option<NodeId> {
     let state = &view.state;
     let known = view.members.iter().map(|m| m.node.id).chain(state.joining.iter().map(|j| j.node.id));
-    let highest = known.chain(joined_nodes(state).map(|(id, _)| id)).max()?;
+    let highest = known.chain(nodes_from_join_events(state).map(|(id, _)| id)).max()?;
     (highest.0 < MAX_NODE_ID).then_some(NodeId(highest.0 + 1))
 }

@@ -16,7 +16,7 @@ use super::offloaded::{FlowEvent, FlowEventApplier};
 use super::pipeline::Pipeline;
 use super::report;
 use super::snat_sources::InterfaceNetworks;
-use super::state::StateRegistry;
+use super::state::ServiceAndBackendStates;
 use super::traffic::OffloadedTraffic;
 use crate::counters::Counters;
 use crate::drops::Reason;
@@ -112,7 +112,7 @@ impl Engine {
         let owned = self.forwarding_tables.vip_group_addresses().map(|(address, owned)| OwnedAddress {
             vip_group_id: owned.group_id,
             address,
-            interface_port: self.pipeline.ports.port_for_owned_address(owned, address),
+            interface_port: self.pipeline.ports.arp_interface_for_address(owned, address),
         });
         owned.collect()
     }
@@ -193,7 +193,7 @@ impl Engine {
         let (tables, leases) = (&self.forwarding_tables, &self.leases);
         // If a flow's service has been removed, the flow belongs to no VIP group, so no node owns
         // it.
-        let owns = |states: &StateRegistry, service| {
+        let owns = |states: &ServiceAndBackendStates, service| {
             states.service_vip_group(tables, service).map(|group| leases.get(group).may_forward(now))
         };
         while let Some(flow) = flows.expire_next_flow(now, &mut budget, owns) {
@@ -327,7 +327,7 @@ impl Engine {
             |number, own| {
                 let Some(passed) = passed(number) else { return own.flow_estimator.estimate(now) };
                 own.add_offloaded(&passed);
-                own.flow_estimator.estimate_merged(now, passed.flow_estimator.as_ref())
+                own.flow_estimator.estimate_including_ebpf_flows(now, passed.flow_estimator.as_ref())
             },
         );
         counters

@@ -17,7 +17,7 @@ use super::address::{AddressConflict, MAX_QUEUED_CONFLICTS};
 use super::context::{FrameContext, NotForwarded};
 use super::counters::Event;
 use super::frame::Verdict;
-use super::ports::InterfacePorts;
+use super::ports::InterfaceConfigTable;
 use super::replies::ReplyBuilder;
 use crate::drops::Reason;
 use crate::tables::AddressRoles;
@@ -44,7 +44,7 @@ impl NeighbourResponder {
     pub(crate) fn handle_arp(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &InterfacePorts,
+        ports: &InterfaceConfigTable,
         replies: &mut ReplyBuilder,
         frame: &[u8],
         d: &DissectedFrame,
@@ -80,7 +80,7 @@ impl NeighbourResponder {
     pub(crate) fn handle_neighbour_discovery(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &InterfacePorts,
+        ports: &InterfaceConfigTable,
         replies: &mut ReplyBuilder,
         frame: &[u8],
         d: &DissectedFrame,
@@ -169,10 +169,10 @@ impl NeighbourResponder {
 /// Looks up `address` if this node answers for it on the port that the frame arrived on.
 fn find_owned_address_on_ingress<'a>(
     cx: &FrameContext<'a>,
-    ports: &InterfacePorts,
+    ports: &InterfaceConfigTable,
     address: IpAddr,
 ) -> Option<&'a AddressRoles> {
     let owned = cx.forwarding_tables.address_roles(address)?;
-    let port = ports.port_for_owned_address(owned, address);
+    let port = ports.arp_interface_for_address(owned, address);
     port.is_none_or(|p| p == cx.ingress_port).then_some(owned)
 }

@@ -31,12 +31,12 @@ struct ClientConnectionAllowance {
 /// Tracks the connection rate of each client for services with a rate limit. The table (3 MB) is
 /// allocated on first use.
 #[derive(Debug, Default)]
-pub(super) struct ClientRates {
+pub(super) struct ClientConnectionRateLimiter {
     buckets: Vec<[ClientConnectionAllowance; CLIENTS_PER_HASH_BUCKET]>,
     hasher: BuildHasherDefault<FastHasher>,
 }
 
-impl ClientRates {
+impl ClientConnectionRateLimiter {
     /// Counts a new connection from `client` against the rate limit of the service with the index
     /// `service`. Returns `false` if the client would exceed `per_second` connections per second.
     pub(super) fn try_admit(&mut self, service: u32, client: IpAddr, per_second: u32, now: BootTime) -> bool {
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn rate_limit_applies_per_client_and_service() {
-        let mut rates = ClientRates::default();
+        let mut rates = ClientConnectionRateLimiter::default();
         let mut begun = |service, client: &str, from_ms: u64, tries: u64| {
             let client = client.parse().unwrap();
             (0..tries)
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn busiest_clients_stay_tracked_when_the_table_overflows() {
-        let mut rates = ClientRates::default();
+        let mut rates = ClientConnectionRateLimiter::default();
         let busy: IpAddr = "192.0.2.1".parse().unwrap();
         let now = BootTime(10_000 * NANOS_PER_MS);
         assert!((0..10).all(|_| rates.try_admit(1, busy, 10, now)));

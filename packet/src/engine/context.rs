@@ -27,7 +27,7 @@ impl FrameContext<'_> {
         if required_lease.is_satisfied(self.leases, self.now) {
             return Ok(required_lease);
         }
-        self.leases.record_misdirected_packet(group);
+        self.leases.record_packet_without_lease(group);
         Err(NotForwarded::Drop(Reason::NoLease))
     }
 

@@ -21,7 +21,7 @@ const ESTIMATION_WINDOW_NS: u64 = 3_000_000_000;
 /// The HyperLogLog registers with which the eBPF program counts flows, using the same algorithm as
 /// user space. Each register holds the highest rank of the hashes that map to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EstimatorWindows {
+pub struct FlowCountHyperLogLog {
     /// Number of the newest window: nanoseconds of `CLOCK_BOOTTIME` divided by 3 s.
     pub newest_window_number: u64,
     /// Registers of the newest and the previous window, each stored at index `window number & 1`.
@@ -55,12 +55,16 @@ impl FlowCountEstimator {
 
     /// Estimates the number of flows seen in the current and the previous time window.
     pub(crate) fn estimate(&self, now: BootTime) -> u64 {
-        self.estimate_merged(now, None)
+        self.estimate_including_ebpf_flows(now, None)
     }
 
     /// Like [`Self::estimate`], but merged with the eBPF program's registers. A flow that both have
     /// seen counts once.
-    pub(crate) fn estimate_merged(&self, now: BootTime, other: Option<&EstimatorWindows>) -> u64 {
+    pub(crate) fn estimate_including_ebpf_flows(
+        &self,
+        now: BootTime,
+        other: Option<&FlowCountHyperLogLog>,
+    ) -> u64 {
         let own = self.windows.as_deref().map(|windows| (self.window_number, windows));
         let other = other.map(|w| (w.newest_window_number, &w.hyperloglog_registers));
         if own.is_none() && other.is_none() {

@@ -26,7 +26,7 @@ use super::flow_cache::SnatReservation;
 use super::flow_tracker::FlowTracker;
 use super::flow_update::{FlowImportCounts, FlowRecord, FlowSnatBinding, FlowUpdate};
 use super::persistence;
-use super::snat_port::is_in_lower_snat_port_range;
+use super::snat_port::is_in_ebpf_snat_range;
 use crate::flow::{BackendKey, Direction, Flow, FlowId, FlowKey, NewFlow, SegmentKind, State};
 use crate::lease::LeaseTable;
 use crate::plan::Mode;
@@ -199,7 +199,7 @@ impl SyncedFlowImporter<'_> {
         };
         if let Some(id) = flows.flow_table.find(&new.key) {
             let known = flows.flow_table.get(id);
-            if known.has_same_route_and_state(&new, record.encoded_flow_state) {
+            if known.matches_backend_snat_and_state(&new, record.encoded_flow_state) {
                 match all_active {
                     true => flows.flow_table.refresh_flow_from_peer(id, current_round, now),
                     false => flows.flow_table.set_received_in_sync_round(id, current_round),
@@ -209,7 +209,7 @@ impl SyncedFlowImporter<'_> {
             if all_active && known.received_in_sync_round() == 0 && known.is_confirmed_by_traffic() {
                 // This node has forwarded packets of the flow itself, so it keeps its own flow
                 // table entry and ignores the peer's update.
-                return if known.has_same_route(&new) {
+                return if known.has_same_backend_and_snat(&new) {
                     FlowImportResult::Applied
                 } else {
                     FlowImportResult::Rejected
@@ -219,7 +219,7 @@ impl SyncedFlowImporter<'_> {
             // seen only the flow's first packet. In that case, the peer's more complete entry may
             // replace the local one.
             let is_unconfirmed_copy = !flows.flow_table.get(id).is_confirmed_by_traffic()
-                && flows.flow_table.get(id).has_same_route(&new);
+                && flows.flow_table.get(id).has_same_backend_and_snat(&new);
             if is_sole_owner && !is_unconfirmed_copy {
                 return FlowImportResult::Rejected;
             }
@@ -233,7 +233,7 @@ impl SyncedFlowImporter<'_> {
             self.remove_adopted_flow(other);
         }
         let flows = &mut *self.flows;
-        let shared = backend_side.filter(|bound| is_in_lower_snat_port_range(bound.snat_port));
+        let shared = backend_side.filter(|bound| is_in_ebpf_snat_range(bound.snat_port));
         if let (Some(bound), Some(cache)) = (&shared, &mut flows.ebpf_flow_cache) {
             match cache.reserve_snat_binding(bound) {
                 SnatReservation::Reserved => {}
@@ -265,7 +265,7 @@ impl SyncedFlowImporter<'_> {
             flows.unregister_evicted_flow(evicted, self.counters, now);
         }
         flows.register_flow(inserted.flow_id);
-        flows.hold_persistence_entry(inserted.flow_id, !is_sole_owner);
+        flows.attach_flow_to_persistence_entry(inserted.flow_id, !is_sole_owner);
         if is_sole_owner {
             // Send the flow on to the standby nodes now. They may already have finished their full
             // synchronisation, and would otherwise miss the flow.
@@ -332,7 +332,7 @@ impl SyncedFlowImporter<'_> {
             && self
                 .flows
                 .service_and_backend_states
-                .service_needing_teardown(self.forwarding_tables, flow.backend_state_index)
+                .service_if_backend_needs_teardown(self.forwarding_tables, flow.backend_state_index)
                 .is_some();
         if flow.is_resetting() || awaits_reset {
             return;

@@ -14,9 +14,9 @@ use super::config::{EngineConfig, MAX_FLOWS};
 use super::counters::{EngineCounters, Event};
 use super::flow_cache::{FlowCache, last_seen_in_cache};
 use super::flow_update::{FlowOutbox, FlowRecord, FlowUpdate};
-use super::half_open::{EvictedHalfOpenCounts, has_lower_snat_port, is_half_open};
+use super::half_open::{EvictedHalfOpenCounts, is_half_open, uses_ebpf_snat_port_range};
 use super::persistence::PersistenceTable;
-use super::state::StateRegistry;
+use super::state::ServiceAndBackendStates;
 use super::token_bucket::TokenBucket;
 use crate::flow::{
     Direction, ExpiryOutcome, Flow, FlowId, FlowTable, IdleTimeouts, SegmentKind, State, StateChange,
@@ -33,7 +33,7 @@ pub(crate) const UNCONFIRMED_FLOW_SYNCS_PER_SECOND: u32 = 10_000;
 /// eBPF flow cache and the outbox for other nodes.
 pub(crate) struct FlowTracker {
     pub(crate) flow_table: FlowTable,
-    pub(crate) service_and_backend_states: StateRegistry,
+    pub(crate) service_and_backend_states: ServiceAndBackendStates,
     pub(super) persistence: PersistenceTable,
     pub(crate) ebpf_flow_cache: Option<Box<dyn FlowCache>>,
     pub(crate) outbox: Option<Box<dyn FlowOutbox>>,
@@ -52,7 +52,7 @@ impl FlowTracker {
     pub(crate) fn new(config: &EngineConfig) -> FlowTracker {
         FlowTracker {
             flow_table: FlowTable::new(config.max_flows.min(MAX_FLOWS), config.hash_seed),
-            service_and_backend_states: StateRegistry::default(),
+            service_and_backend_states: ServiceAndBackendStates::default(),
             persistence: PersistenceTable::for_flow_table(config.max_flows.min(MAX_FLOWS)),
             ebpf_flow_cache: None,
             outbox: None,
@@ -121,7 +121,7 @@ impl FlowTracker {
         let flow = self.flow_table.get(id);
         let (before, after) = state_change.before_and_after();
         self.service_and_backend_states.update_closed_flow_count(flow.backend_state_index, before, after);
-        if state_change.is_first_response() && has_lower_snat_port(flow) {
+        if state_change.is_first_response() && uses_ebpf_snat_port_range(flow) {
             self.half_open_count = self.half_open_count.saturating_sub(1);
         }
         if state_change.is_changed() {
@@ -139,12 +139,12 @@ impl FlowTracker {
     /// Registers a newly inserted flow with the counters and the eBPF flow cache, without notifying
     /// other nodes.
     pub(crate) fn register_flow(&mut self, id: FlowId) {
-        self.register_flow_with_origin(id, false);
+        self.register_engine_or_ebpf_flow(id, false);
     }
 
     /// Adds a new flow to the counters and the eBPF flow cache, like [`Self::register_flow`]. Set
     /// `made` if the eBPF program created the flow and so already has an entry for it.
-    pub(super) fn register_flow_with_origin(&mut self, id: FlowId, made: bool) {
+    pub(super) fn register_engine_or_ebpf_flow(&mut self, id: FlowId, made: bool) {
         let flow = self.flow_table.get(id);
         self.service_and_backend_states.add_flow(flow);
         self.half_open_count += u32::from(is_half_open(flow));
@@ -198,12 +198,12 @@ impl FlowTracker {
     /// Unregisters a removed flow from the counters and the eBPF flow cache, without notifying
     /// other nodes.
     pub(crate) fn unregister_flow(&mut self, flow: &Flow) {
-        self.unregister_with_cause(flow, false);
+        self.unregister_removed_or_replaced_flow(flow, false);
     }
 
     /// Like [`Self::unregister_flow`]. `replaced` means that the eBPF program has created a new flow
     /// with the same keys.
-    pub(super) fn unregister_with_cause(&mut self, flow: &Flow, replaced: bool) {
+    pub(super) fn unregister_removed_or_replaced_flow(&mut self, flow: &Flow, replaced: bool) {
         self.release_persistence_entry(flow);
         self.service_and_backend_states.remove_flow(flow);
         self.half_open_count = self.half_open_count.saturating_sub(u32::from(is_half_open(flow)));
@@ -233,7 +233,7 @@ impl FlowTracker {
         &mut self,
         now: BootTime,
         budget: &mut usize,
-        owns: impl Fn(&StateRegistry, u32) -> Option<bool>,
+        owns: impl Fn(&ServiceAndBackendStates, u32) -> Option<bool>,
     ) -> Option<Flow> {
         loop {
             let (cache, states, outbox) =
@@ -353,12 +353,12 @@ impl FlowTracker {
 /// as well.
 fn sync_tracked_flow(
     outbox: &mut dyn FlowOutbox,
-    states: &StateRegistry,
+    states: &ServiceAndBackendStates,
     persistence: &PersistenceTable,
     flow: &Flow,
 ) {
     outbox.send(FlowUpdate::for_tracked_flow(states, flow));
-    if let Some(record) = persistence.sync_record_if_backend_differs(states, flow) {
+    if let Some(record) = persistence.export_entry_if_backend_differs(states, flow) {
         outbox.send(FlowUpdate::TrackedUrgent(record));
     }
 }

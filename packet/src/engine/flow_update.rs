@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::state::StateRegistry;
+use super::state::ServiceAndBackendStates;
 use crate::flow::{Flow, FlowKey};
 
 /// Identifies a full-NAT flow by its backend and SNAT binding.
@@ -51,7 +51,7 @@ pub enum FlowUpdate {
 }
 
 impl FlowRecord {
-    pub(super) fn from_flow(states: &StateRegistry, flow: &Flow) -> FlowRecord {
+    pub(super) fn from_flow(states: &ServiceAndBackendStates, flow: &Flow) -> FlowRecord {
         FlowRecord {
             key: key_with_service_id(states, flow),
             backend: states.backend_id(flow.backend_state_index),
@@ -61,13 +61,13 @@ impl FlowRecord {
     }
 }
 
-fn key_with_service_id(states: &StateRegistry, flow: &Flow) -> FlowKey {
+fn key_with_service_id(states: &ServiceAndBackendStates, flow: &Flow) -> FlowKey {
     FlowKey { service: states.service_id(flow.service()), ..flow.key() }
 }
 
 impl FlowUpdate {
     /// Returns the update that announces `flow` as tracked.
-    pub(super) fn for_tracked_flow(states: &StateRegistry, flow: &Flow) -> FlowUpdate {
+    pub(super) fn for_tracked_flow(states: &ServiceAndBackendStates, flow: &Flow) -> FlowUpdate {
         let record = FlowRecord::from_flow(states, flow);
         match states.service(flow.service()).may_deviate_from_maglev {
             true => FlowUpdate::TrackedUrgent(record),
@@ -76,7 +76,7 @@ impl FlowUpdate {
     }
 
     /// Returns the update that announces `flow` as closed or removed.
-    pub(super) fn for_ended_flow(states: &StateRegistry, flow: &Flow) -> FlowUpdate {
+    pub(super) fn for_ended_flow(states: &ServiceAndBackendStates, flow: &Flow) -> FlowUpdate {
         match flow.backend_key() {
             Some(bound) if states.backend(flow.backend_state_index).index_in_service.is_some() => {
                 FlowUpdate::RemovedByBinding(FlowSnatBinding {

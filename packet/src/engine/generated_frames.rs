@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::context::FrameContext;
 use super::encapsulation::{EncapsulationBuffer, OuterHeaders};
 use super::frame::{FrameMut, LeaseCondition, LeasePermission};
-use super::ports::InterfacePorts;
+use super::ports::InterfaceConfigTable;
 use crate::plan::{Encapsulation, Mode};
 use crate::port::Port;
 use crate::tables::Service;
@@ -34,7 +34,7 @@ pub struct GeneratedFrame {
 
 /// The addresses and the route of the segments to one end of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TcpSegmentPath {
+pub(super) struct GeneratedTcpSegmentRoute {
     vip_group_id: u32,
     src: SocketAddr,
     dst: SocketAddr,
@@ -44,11 +44,11 @@ pub(super) struct TcpSegmentPath {
     encapsulation: Option<Encapsulation>,
 }
 
-impl TcpSegmentPath {
+impl GeneratedTcpSegmentRoute {
     /// Returns the path to a client that connected to `port` of the service.
-    pub(super) fn to_client(service: &Service, client: SocketAddr, port: u16) -> TcpSegmentPath {
+    pub(super) fn to_client(service: &Service, client: SocketAddr, port: u16) -> GeneratedTcpSegmentRoute {
         let src = SocketAddr::new(service.vip, port);
-        TcpSegmentPath {
+        GeneratedTcpSegmentRoute {
             vip_group_id: service.group_id,
             src,
             dst: client,
@@ -65,14 +65,20 @@ impl TcpSegmentPath {
         src: SocketAddr,
         port: u16,
         backend: (IpAddr, u16),
-    ) -> TcpSegmentPath {
+    ) -> GeneratedTcpSegmentRoute {
         let dst = match (service.mode, backend) {
             (Mode::Dsr | Mode::Tunnel(_), _) => SocketAddr::new(service.vip, port),
             (Mode::Nat | Mode::NatTransparent, (address, 0)) => SocketAddr::new(address, port),
             (Mode::Nat | Mode::NatTransparent, (address, own_port)) => SocketAddr::new(address, own_port),
         };
         let encapsulation = service.mode.encapsulation();
-        TcpSegmentPath { vip_group_id: service.group_id, src, dst, receiving_host: backend.0, encapsulation }
+        GeneratedTcpSegmentRoute {
+            vip_group_id: service.group_id,
+            src,
+            dst,
+            receiving_host: backend.0,
+            encapsulation,
+        }
     }
 }
 
@@ -107,8 +113,8 @@ impl GeneratedFrames {
     pub(super) fn push(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &InterfacePorts,
-        path: &TcpSegmentPath,
+        ports: &InterfaceConfigTable,
+        path: &GeneratedTcpSegmentRoute,
         header: TcpSegmentHeader,
     ) {
         if self.frames.len() < MAX_GENERATED_FRAMES {
@@ -120,7 +126,7 @@ impl GeneratedFrames {
     pub(super) fn push_packet(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &InterfacePorts,
+        ports: &InterfaceConfigTable,
         to: IpAddr,
         packet: &[u8],
         lease_condition: LeaseCondition,
@@ -143,8 +149,8 @@ impl GeneratedFrames {
 
 fn build_frame(
     cx: &FrameContext<'_>,
-    ports: &InterfacePorts,
-    path: &TcpSegmentPath,
+    ports: &InterfaceConfigTable,
+    path: &GeneratedTcpSegmentRoute,
     TcpSegmentHeader { flags, seq, ack }: TcpSegmentHeader,
 ) -> Option<GeneratedFrame> {
     let egress = ports.egress_for_generated_frame(cx.next_hops, path.receiving_host)?;

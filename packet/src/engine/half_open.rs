@@ -6,21 +6,21 @@
 
 use std::time::Duration;
 
-use super::snat_port::is_in_lower_snat_port_range;
+use super::snat_port::is_in_ebpf_snat_range;
 use crate::flow::{Flow, SYN_SENT_TIMEOUT};
 use crate::time::BootTime;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// Size of the ring buffer that counts evicted half-open flows by their expiry time. Each bucket
 /// covers one second, and the ring must cover more than [`crate::flow::SYN_SENT_TIMEOUT`].
-const EXPIRY_SECOND_BUCKET_COUNT: usize = 32;
+const HALF_OPEN_EXPIRY_RING_SECONDS: usize = 32;
 
 /// Counts evicted half-open flows by the second (of `CLOCK_BOOTTIME`) in which they would have
 /// timed out.
 #[derive(Debug, Default)]
 pub(super) struct EvictedHalfOpenCounts {
     /// Ring of flow counts, indexed by the second of the timeout.
-    counts_by_expiry: [u32; EXPIRY_SECOND_BUCKET_COUNT],
+    counts_by_expiry: [u32; HALF_OPEN_EXPIRY_RING_SECONDS],
     /// The time, in seconds, of the oldest bucket in the ring buffer that has not been expired yet.
     first_unexpired_second: u64,
 }
@@ -31,20 +31,21 @@ impl EvictedHalfOpenCounts {
     pub(super) fn add(&mut self, until: BootTime) {
         let second = (until.0 / NANOS_PER_SECOND).clamp(
             self.first_unexpired_second,
-            self.first_unexpired_second + EXPIRY_SECOND_BUCKET_COUNT as u64 - 1,
+            self.first_unexpired_second + HALF_OPEN_EXPIRY_RING_SECONDS as u64 - 1,
         );
-        self.counts_by_expiry[second as usize % EXPIRY_SECOND_BUCKET_COUNT] += 1;
+        self.counts_by_expiry[second as usize % HALF_OPEN_EXPIRY_RING_SECONDS] += 1;
     }
 
     /// Returns the number of recorded flows that have timed out since the previous call.
     pub(super) fn take_expired(&mut self, now: BootTime) -> u32 {
         let now = now.0 / NANOS_PER_SECOND;
-        let passed = now.saturating_sub(self.first_unexpired_second).min(EXPIRY_SECOND_BUCKET_COUNT as u64);
+        let passed =
+            now.saturating_sub(self.first_unexpired_second).min(HALF_OPEN_EXPIRY_RING_SECONDS as u64);
         let over = (0..passed)
             .map(|i| {
                 std::mem::take(
                     &mut self.counts_by_expiry
-                        [(self.first_unexpired_second + i) as usize % EXPIRY_SECOND_BUCKET_COUNT],
+                        [(self.first_unexpired_second + i) as usize % HALF_OPEN_EXPIRY_RING_SECONDS],
                 )
             })
             .sum();
@@ -70,18 +71,18 @@ const MIN_SYN_SENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// unanswered flows do not block the eBPF program from creating new ones. This follows pf's
 /// adaptive timeouts (`adaptive.start` in pf.conf(5)).
 pub(super) fn syn_sent_timeout(half_open: u32) -> Duration {
-    const ADAPTIVE_TIMEOUT_THRESHOLD: u32 = MAX_HALF_OPEN / 2;
-    let left = MAX_HALF_OPEN.saturating_sub(half_open).min(ADAPTIVE_TIMEOUT_THRESHOLD);
-    (SYN_SENT_TIMEOUT * left / ADAPTIVE_TIMEOUT_THRESHOLD).max(MIN_SYN_SENT_TIMEOUT)
+    const SYN_TIMEOUT_REDUCTION_THRESHOLD: u32 = MAX_HALF_OPEN / 2;
+    let left = MAX_HALF_OPEN.saturating_sub(half_open).min(SYN_TIMEOUT_REDUCTION_THRESHOLD);
+    (SYN_SENT_TIMEOUT * left / SYN_TIMEOUT_REDUCTION_THRESHOLD).max(MIN_SYN_SENT_TIMEOUT)
 }
 
-pub(super) fn has_lower_snat_port(flow: &Flow) -> bool {
-    flow.snat_protocol_and_port().is_some_and(|(_, port)| is_in_lower_snat_port_range(port))
+pub(super) fn uses_ebpf_snat_port_range(flow: &Flow) -> bool {
+    flow.snat_protocol_and_port().is_some_and(|(_, port)| is_in_ebpf_snat_range(port))
 }
 
 /// Returns whether `flow` counts towards [`MAX_HALF_OPEN`].
 pub(super) fn is_half_open(flow: &Flow) -> bool {
-    !flow.has_backend_responded() && has_lower_snat_port(flow)
+    !flow.has_backend_responded() && uses_ebpf_snat_port_range(flow)
 }
 
 #[cfg(test)]

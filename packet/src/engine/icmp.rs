@@ -18,8 +18,8 @@ use std::net::{IpAddr, SocketAddr};
 use super::context::{FrameContext, NotForwarded};
 use super::flow_tracker::FlowTracker;
 use super::frame::LeaseCondition;
-use super::ports::InterfacePorts;
-use super::rewrite::{self, NewEndpoints};
+use super::ports::InterfaceConfigTable;
+use super::rewrite::{self, NatRewriteEndpoints};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, FlowKey};
@@ -27,7 +27,7 @@ use crate::plan::{Encapsulation, Mode, Protocol};
 use crate::wire::{IpInfo, QuotedPacket, bytes, icmp, proto};
 
 /// Describes where an ICMP error is forwarded and how it is rewritten.
-pub(super) struct IcmpDelivery {
+pub(super) struct IcmpErrorRoute {
     pub(super) lease_condition: LeaseCondition,
     pub(super) route_destination: IpAddr,
     pub(super) decrements_ttl: bool,
@@ -35,14 +35,14 @@ pub(super) struct IcmpDelivery {
     pub(super) encapsulation: Option<Encapsulation>,
     pub(super) new_src: Option<IpAddr>,
     pub(super) new_dst: Option<IpAddr>,
-    pub(super) quoted_endpoints: NewEndpoints,
+    pub(super) quoted_endpoints: NatRewriteEndpoints,
 }
 
-impl IcmpDelivery {
+impl IcmpErrorRoute {
     /// Rewrites the error's outer and quoted headers for its new receiver.
     pub(super) fn rewrite_error_headers(&self, data: &mut [u8], ip: &IpInfo, quoted: &QuotedPacket) {
         rewrite_quoted_packet(data, quoted, self.quoted_endpoints);
-        rewrite::put_addresses(data, ip.l3_offset, ip.is_v6(), self.new_src, self.new_dst);
+        rewrite::rewrite_ip_header_addresses(data, ip.l3_offset, ip.is_v6(), self.new_src, self.new_dst);
         rewrite::decrement_ttl(data, ip);
         // The caller has verified the checksum, so recomputing it cannot hide corruption.
         let message = bytes::clamped_slice_mut(data, ip.l4_offset, ip.end_offset);
@@ -51,13 +51,13 @@ impl IcmpDelivery {
 }
 
 /// Finds the backend or client that an ICMP error must be forwarded to.
-pub(super) fn find_error_delivery(
+pub(super) fn find_icmp_error_route(
     cx: &FrameContext<'_>,
-    ports: &InterfacePorts,
+    ports: &InterfaceConfigTable,
     flows: &FlowTracker,
     ip: &IpInfo,
     quoted: &QuotedPacket,
-) -> Result<IcmpDelivery, NotForwarded> {
+) -> Result<IcmpErrorRoute, NotForwarded> {
     let t = cx.forwarding_tables;
     let owned = t.address_roles(ip.dst);
     let unmatched =
@@ -74,7 +74,7 @@ pub(super) fn find_error_delivery(
         return Err(unmatched);
     };
     if let Some(index) = t.find_service(quoted.src, src_port, protocol) {
-        return delivery_for_quoted_response(
+        return route_icmp_error_to_backend(
             cx,
             flows,
             index,
@@ -99,32 +99,32 @@ pub(super) fn find_error_delivery(
             .ok_or(unmatched)?;
         let service = &t.services()[usize::from(index)];
         let FlowKey { port, client, .. } = flow.key();
-        return Ok(IcmpDelivery {
+        return Ok(IcmpErrorRoute {
             lease_condition: cx.require_forwarding_lease(service.group_id)?,
             route_destination: client.ip(),
             decrements_ttl: true,
             encapsulation: None,
             new_src: Some(service.vip),
             new_dst: Some(client.ip()),
-            quoted_endpoints: NewEndpoints {
+            quoted_endpoints: NatRewriteEndpoints {
                 src: Some((client.ip(), client.port())),
                 dst: Some((service.vip, service.destination_port(port))),
             },
         });
     }
-    let (index, _) = t.transparent_backend(quoted.dst, dst_port, protocol).ok_or(unmatched)?;
+    let (index, _) = t.find_transparent_nat_backend(quoted.dst, dst_port, protocol).ok_or(unmatched)?;
     if owned.is_some() || !ports.is_remote_unicast(ip.dst) {
         return Err(unmatched);
     }
     let service = &t.services()[usize::from(index)];
-    Ok(IcmpDelivery {
+    Ok(IcmpErrorRoute {
         lease_condition: cx.require_forwarding_lease(service.group_id)?,
         route_destination: ip.dst,
         decrements_ttl: true,
         encapsulation: None,
         new_src: Some(service.vip),
         new_dst: None,
-        quoted_endpoints: NewEndpoints {
+        quoted_endpoints: NatRewriteEndpoints {
             src: None,
             dst: Some((service.vip, service.destination_port_of_response(dst_port))),
         },
@@ -133,13 +133,13 @@ pub(super) fn find_error_delivery(
 
 /// Finds the backend that must receive an ICMP error. The error quotes a response that the service
 /// at `index` sent from `port` to `client`.
-fn delivery_for_quoted_response(
+fn route_icmp_error_to_backend(
     cx: &FrameContext<'_>,
     flows: &FlowTracker,
     index: u16,
     port: u16,
     client: SocketAddr,
-) -> Result<IcmpDelivery, NotForwarded> {
+) -> Result<IcmpErrorRoute, NotForwarded> {
     let service = &cx.forwarding_tables.services()[usize::from(index)];
     let required_lease = cx.require_forwarding_lease(service.group_id)?;
     let key = FlowKey {
@@ -150,14 +150,14 @@ fn delivery_for_quoted_response(
     let flow = flows.flow_table.find(&key).map(|id| flows.flow_table.get(id));
     if service.mode == Mode::Nat {
         let bound = flow.and_then(|f| f.backend_key()).ok_or(Reason::IcmpUnmatched)?;
-        return Ok(IcmpDelivery {
+        return Ok(IcmpErrorRoute {
             lease_condition: required_lease,
             route_destination: bound.backend_address,
             decrements_ttl: true,
             encapsulation: None,
             new_src: Some(bound.snat_address),
             new_dst: Some(bound.backend_address),
-            quoted_endpoints: NewEndpoints {
+            quoted_endpoints: NatRewriteEndpoints {
                 src: Some((bound.backend_address, bound.backend_port)),
                 dst: Some((bound.snat_address, bound.snat_port)),
             },
@@ -172,24 +172,26 @@ fn delivery_for_quoted_response(
     };
     let backend = &service.backends[usize::from(backend.ok_or(Reason::NoBackend)?)];
     let routed = service.mode == Mode::NatTransparent;
-    let ends =
-        NewEndpoints { src: Some((backend.address, backend.translate_destination_port(port))), dst: None };
-    Ok(IcmpDelivery {
+    let ends = NatRewriteEndpoints {
+        src: Some((backend.address, backend.translate_destination_port(port))),
+        dst: None,
+    };
+    Ok(IcmpErrorRoute {
         lease_condition: required_lease,
         route_destination: backend.address,
         decrements_ttl: routed,
         encapsulation: service.mode.encapsulation(),
         new_src: None,
         new_dst: routed.then_some(backend.address),
-        quoted_endpoints: if routed { ends } else { NewEndpoints::default() },
+        quoted_endpoints: if routed { ends } else { NatRewriteEndpoints::default() },
     })
 }
 
 /// Rewrites the addresses and ports of a quoted packet, and updates the checksums that are part of
 /// the quoted bytes.
-fn rewrite_quoted_packet(data: &mut [u8], quoted: &QuotedPacket, ends: NewEndpoints) {
+fn rewrite_quoted_packet(data: &mut [u8], quoted: &QuotedPacket, ends: NatRewriteEndpoints) {
     let (src, dst) = (ends.src.map(|e| e.0), ends.dst.map(|e| e.0));
-    let pseudo = rewrite::put_addresses(data, quoted.l3_offset, quoted.is_v6(), src, dst);
+    let pseudo = rewrite::rewrite_ip_header_addresses(data, quoted.l3_offset, quoted.is_v6(), src, dst);
     let mut body = ChecksumDelta::NONE;
     if let Some((_, port)) = ends.src {
         body = body.combine(rewrite::put_u16(data, quoted.l4_offset, port));

@@ -57,7 +57,7 @@ pub use self::api::{Engine, compile_plan};
 pub use self::config::{DEFAULT_MAX_FLOWS, DEFAULT_NEW_FLOWS_PER_SECOND, EngineConfig, MAX_FLOWS};
 pub use self::counters::Event;
 pub use self::flow_cache::{FlowCache, SnatReservation};
-pub use self::flow_estimator::{EstimatorWindows, HYPERLOGLOG_REGISTER_COUNT};
+pub use self::flow_estimator::{FlowCountHyperLogLog, HYPERLOGLOG_REGISTER_COUNT};
 pub use self::flow_sync::MAX_FLOW_SLOTS_PER_SCAN;
 pub use self::flow_update::{FlowImportCounts, FlowOutbox, FlowRecord, FlowSnatBinding, FlowUpdate};
 pub use self::frame::{FrameMut, Gso, LeaseCondition, LeasePermission, OffloadMetadata, Verdict};

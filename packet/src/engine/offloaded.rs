@@ -90,7 +90,7 @@ impl FlowEventApplier<'_> {
     }
 
     fn apply_new_flow(&mut self, event: &FlowEvent, at: BootTime, now: BootTime) {
-        let Some((backend_side, idle)) = self.backend_key_or_reject(event) else { return };
+        let Some((backend_side, idle)) = self.resolve_backend_or_reject_flow(event) else { return };
         self.flows.new_flow_limiter.force_take(now);
         let mut still_in_cache = true;
         if let Some(id) = self.flows.flow_table.find(&event.key) {
@@ -127,7 +127,7 @@ impl FlowEventApplier<'_> {
             self.flows.unregister_evicted_flow(evicted, self.counters, now);
         }
         self.flows.flow_table.set_flow_state_version(inserted.flow_id, event.state_version);
-        self.flows.register_flow_with_origin(inserted.flow_id, still_in_cache);
+        self.flows.register_engine_or_ebpf_flow(inserted.flow_id, still_in_cache);
         self.flows.sync_new_flow(inserted.flow_id, now);
     }
 
@@ -144,7 +144,7 @@ impl FlowEventApplier<'_> {
             return;
         };
         let idle = self.flows.idle_timeouts(id, self.tables.services()[usize::from(index)].idle_timeout);
-        if let Some(state_change) = self.flows.flow_table.apply_offloaded_change(
+        if let Some(state_change) = self.flows.flow_table.apply_ebpf_flow_state_change(
             id,
             event.encoded_flow_state,
             event.state_version,
@@ -158,7 +158,7 @@ impl FlowEventApplier<'_> {
     /// Returns the key that matches the backend's responses for this flow, and the service's idle
     /// timeout. If the service or backend is no longer configured, rejects the flow and returns
     /// `None`.
-    fn backend_key_or_reject(&mut self, event: &FlowEvent) -> Option<(BackendKey, Duration)> {
+    fn resolve_backend_or_reject_flow(&mut self, event: &FlowEvent) -> Option<(BackendKey, Duration)> {
         let service = event.key.service;
         let (backend, backend_port, active) =
             self.flows.service_and_backend_states.backend_endpoint(service, event.backend)?;
@@ -186,6 +186,6 @@ impl FlowEventApplier<'_> {
     fn remove_replaced_flow(&mut self, id: FlowId) {
         let flow = self.flows.flow_table.remove(id);
         self.flows.sync_removal(&flow);
-        self.flows.unregister_with_cause(&flow, true);
+        self.flows.unregister_removed_or_replaced_flow(&flow, true);
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::flow_tracker::FlowTracker;
 use super::flow_update::FlowRecord;
-use super::state::StateRegistry;
+use super::state::ServiceAndBackendStates;
 use crate::flow::{Flow, FlowId, FlowKey, State, StateChange};
 use crate::plan::Protocol;
 use crate::tables::Service;
@@ -22,7 +22,7 @@ use crate::time::BootTime;
 /// Divisors that derive the size limits of the persistence table from the flow table's capacity.
 /// The first is for clients without a confirmed flow (by default 131,072 entries), and the second
 /// for clients with one (262,144 entries).
-const FLOWS_PER_PERSISTENCE_ENTRY: [usize; 2] = [8, 4];
+const PERSISTENCE_TABLE_CAPACITY_DIVISORS: [usize; 2] = [8, 4];
 /// The longest delay before an expired persistence entry is removed. It lets one timer event remove
 /// many entries.
 const MAX_EXPIRED_ENTRY_REMOVAL_DELAY: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl ClientKey {
     }
 
     /// Returns the key of the persistence entry that a flow keeps alive.
-    fn for_flow(states: &StateRegistry, flow: &Flow) -> Option<ClientKey> {
+    fn for_flow(states: &ServiceAndBackendStates, flow: &Flow) -> Option<ClientKey> {
         let prefix_len = flow.persistence_prefix_len()?;
         Some(ClientKey::new(states.service_id(flow.service()), prefix_len, flow.key().client.ip()))
     }
@@ -112,8 +112,8 @@ pub(super) struct PersistenceTable {
     /// set holds unconfirmed entries, and the second confirmed ones.
     idle_entries_by_expiry: [BTreeSet<(BootTime, u32)>; 2],
     /// The numbers of unconfirmed and confirmed persistence entries. `capacities` has their limits.
-    entry_counts_by_confirmation: [usize; 2],
-    capacities_by_confirmation: [usize; 2],
+    unconfirmed_and_confirmed_entry_counts: [usize; 2],
+    unconfirmed_and_confirmed_entry_limits: [usize; 2],
     /// How often a full persistence table caused a confirmed client's entry to be evicted or not to
     /// be created.
     pub(super) table_full_count: u64,
@@ -129,8 +129,9 @@ impl PersistenceTable {
             free_entry_indexes: Vec::new(),
             entry_index_by_client: BTreeMap::new(),
             idle_entries_by_expiry: Default::default(),
-            entry_counts_by_confirmation: [0; 2],
-            capacities_by_confirmation: FLOWS_PER_PERSISTENCE_ENTRY.map(|flows| max_flows.div_ceil(flows)),
+            unconfirmed_and_confirmed_entry_counts: [0; 2],
+            unconfirmed_and_confirmed_entry_limits: PERSISTENCE_TABLE_CAPACITY_DIVISORS
+                .map(|flows| max_flows.div_ceil(flows)),
             table_full_count: 0,
             now: BootTime(0),
         }
@@ -157,9 +158,9 @@ impl PersistenceTable {
 
     /// Returns the client's persistence entry, encoded for synchronisation to other nodes. Returns
     /// `None` unless the entry points to a different backend than `flow` uses.
-    pub(super) fn sync_record_if_backend_differs(
+    pub(super) fn export_entry_if_backend_differs(
         &self,
-        states: &StateRegistry,
+        states: &ServiceAndBackendStates,
         flow: &Flow,
     ) -> Option<FlowRecord> {
         let entry = self.get(&ClientKey::for_flow(states, flow)?)?;
@@ -255,13 +256,15 @@ impl PersistenceTable {
     /// flows.
     fn reserve_entry(&mut self, confirmed: bool) -> bool {
         let kind = usize::from(confirmed);
-        if self.entry_counts_by_confirmation[kind] >= self.capacities_by_confirmation[kind] {
+        if self.unconfirmed_and_confirmed_entry_counts[kind]
+            >= self.unconfirmed_and_confirmed_entry_limits[kind]
+        {
             self.table_full_count += u64::from(confirmed);
             if !self.evict_oldest_idle(kind) {
                 return false;
             }
         }
-        self.entry_counts_by_confirmation[kind] += 1;
+        self.unconfirmed_and_confirmed_entry_counts[kind] += 1;
         true
     }
 
@@ -274,7 +277,7 @@ impl PersistenceTable {
             && let Some(entry) = &mut self.client_entries[slot as usize]
         {
             entry.has_confirmed_flow = true;
-            self.entry_counts_by_confirmation[0] -= 1;
+            self.unconfirmed_and_confirmed_entry_counts[0] -= 1;
         }
     }
 
@@ -298,7 +301,7 @@ impl PersistenceTable {
         if let Some(entry) = self.client_entries[slot as usize].take() {
             self.entry_index_by_client.remove(&entry.key);
             self.free_entry_indexes.push(slot);
-            self.entry_counts_by_confirmation[kind] -= 1;
+            self.unconfirmed_and_confirmed_entry_counts[kind] -= 1;
         }
         true
     }
@@ -320,7 +323,7 @@ pub(super) fn persistent_backend(
         return Some(place);
     }
     // A UDP flow that never pauses is eventually moved off a draining backend
-    // (`StateRegistry::must_leave_draining_backend`). Source IP persistence must not select that
+    // (`ServiceAndBackendStates::must_leave_draining_backend`). Source IP persistence must not select that
     // backend for it again.
     let draining_since = flows
         .service_and_backend_states
@@ -335,7 +338,7 @@ pub(super) fn persistent_backend(
 impl FlowTracker {
     /// Attaches a new flow to its client's persistence entry to keep that entry alive, if its
     /// service has persistence. With `reassign`, an existing entry changes to the flow's backend.
-    pub(super) fn hold_persistence_entry(&mut self, id: FlowId, reassign: bool) {
+    pub(super) fn attach_flow_to_persistence_entry(&mut self, id: FlowId, reassign: bool) {
         let flow = self.flow_table.get(id);
         let Some((prefix_len, _)) = self.service_and_backend_states.service(flow.service()).persistence
         else {
@@ -365,7 +368,7 @@ impl FlowTracker {
                 Some(key) => self.persistence.confirm_entry(&key),
                 // The flow may have no persistence entry yet because a flood used up the capacity
                 // for unconfirmed entries.
-                None => self.hold_persistence_entry(id, false),
+                None => self.attach_flow_to_persistence_entry(id, false),
             }
         }
     }

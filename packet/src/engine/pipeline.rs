@@ -28,14 +28,14 @@ use super::frame::{FrameMut, LeaseCondition, Verdict};
 use super::half_open::syn_sent_timeout;
 use super::icmp;
 use super::persistence::persistent_backend;
-use super::ports::{Egress, InterfacePorts};
+use super::ports::{Egress, InterfaceConfigTable};
 use super::replies::ReplyBuilder;
-use super::rewrite::{self, Endpoint, NewEndpoints};
+use super::rewrite::{self, Endpoint, NatRewriteEndpoints};
 use super::select::{BackendSelection, BackendSelector, FlowTracking, SelectionError};
 use super::snat::SnatAllocator;
-use super::snat_port::is_in_lower_snat_port_range;
+use super::snat_port::is_in_ebpf_snat_range;
 use super::teardown::{ConnectionCloser, ConnectionEnd};
-use super::tunnel_mtu::TunnelPaths;
+use super::tunnel_mtu::TunnelPathMtuTable;
 use super::wire_size::{WireSize, validate_offload_metadata};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
@@ -50,14 +50,14 @@ use crate::wire::{
 /// The engine's mutable state. It is separate from the forwarding tables so that both can be
 /// borrowed at once.
 pub(crate) struct Pipeline {
-    pub(super) ports: InterfacePorts,
+    pub(super) ports: InterfaceConfigTable,
     pub(super) flows: FlowTracker,
     backend_selector: BackendSelector,
     snat_allocator: SnatAllocator,
     fragment_cache: FragmentCache,
     pub(super) reply_builder: ReplyBuilder,
     pub(super) encapsulation_buffer: EncapsulationBuffer,
-    pub(super) tunnel_paths: TunnelPaths,
+    pub(super) tunnel_paths: TunnelPathMtuTable,
     pub(super) neighbour_responder: NeighbourResponder,
     pub(super) counters: EngineCounters,
     pub(super) connection_closer: ConnectionCloser,
@@ -70,10 +70,10 @@ impl Pipeline {
             backend_selector: BackendSelector::default(),
             snat_allocator: SnatAllocator::default(),
             fragment_cache: FragmentCache::new(config.hash_seed as u16),
-            ports: InterfacePorts::new(config.service_interface, config.inside_interfaces),
+            ports: InterfaceConfigTable::new(config.service_interface, config.inside_interfaces),
             reply_builder: ReplyBuilder::new(),
             encapsulation_buffer: EncapsulationBuffer::default(),
-            tunnel_paths: TunnelPaths::new(),
+            tunnel_paths: TunnelPathMtuTable::new(),
             neighbour_responder: NeighbourResponder::new(),
             counters: EngineCounters::default(),
             connection_closer: ConnectionCloser::new(),
@@ -171,12 +171,12 @@ impl Pipeline {
             Transport::Udp { src_port, dst_port } => {
                 self.handle_tcp_udp(cx, frame, d, ip, Protocol::Udp, (src_port, dst_port), SegmentKind::Udp)
             }
-            Transport::Icmp { icmp_type: kind, .. } | Transport::Icmpv6 { icmp_type: kind, .. } => self
-                .handle_icmp(cx, frame, d, ip, kind)
-                .map_err(|stop| leave_local_delivery_to_host(cx, ip, stop)),
+            Transport::Icmp { icmp_type: kind, .. } | Transport::Icmpv6 { icmp_type: kind, .. } => {
+                self.handle_icmp(cx, frame, d, ip, kind).map_err(|stop| pass_to_kernel_if_local(cx, ip, stop))
+            }
             Transport::None => self
                 .forward_later_fragment(cx, frame, d, ip)
-                .map_err(|stop| leave_local_delivery_to_host(cx, ip, stop)),
+                .map_err(|stop| pass_to_kernel_if_local(cx, ip, stop)),
             Transport::Other => {
                 Err(if cx.forwarding_tables.address_roles(ip.dst).is_some_and(|roles| !roles.is_local) {
                     Reason::Protocol.into()
@@ -237,7 +237,7 @@ impl Pipeline {
                 _ => NotForwarded::Reject(required_lease, Reason::NoService),
             });
         }
-        match t.transparent_backend(ip.src, src_port, protocol) {
+        match t.find_transparent_nat_backend(ip.src, src_port, protocol) {
             Some((service, backend)) if self.ports.is_remote_unicast(ip.dst) || is_from_own_proxy() => {
                 self.forward_transparent_response(cx, frame, d, ip, service, backend, segment)
             }
@@ -397,8 +397,8 @@ impl Pipeline {
         }
         let flow = self.track_flow(cx, index, &chosen, key, segment, egress)?;
         let ends = match (service.mode, flow) {
-            (Mode::Dsr | Mode::Tunnel(_), _) => NewEndpoints::default(),
-            (Mode::NatTransparent, _) => NewEndpoints {
+            (Mode::Dsr | Mode::Tunnel(_), _) => NatRewriteEndpoints::default(),
+            (Mode::NatTransparent, _) => NatRewriteEndpoints {
                 src: None,
                 dst: Some((backend.address, backend.translate_destination_port(port))),
             },
@@ -414,7 +414,7 @@ impl Pipeline {
                         egress,
                     )?,
                 };
-                NewEndpoints {
+                NatRewriteEndpoints {
                     src: Some((bound.snat_address, bound.snat_port)),
                     dst: Some((bound.backend_address, bound.backend_port)),
                 }
@@ -467,7 +467,7 @@ impl Pipeline {
             return Ok(chosen.tracked_flow);
         }
         let service = &cx.forwarding_tables.services()[usize::from(index)];
-        let bound = service.mode == Mode::Nat && !service.is_per_datagram();
+        let bound = service.mode == Mode::Nat && !service.schedules_each_datagram_separately();
         if chosen.tracking_requirement == FlowTracking::NotNeeded && !bound {
             return Ok(None);
         }
@@ -513,7 +513,7 @@ impl Pipeline {
         };
         // Use the same half-open timeout as for a flow that the eBPF program created.
         let counts = self.flows.ebpf_flow_cache.is_some()
-            && backend_side.is_some_and(|side| is_in_lower_snat_port_range(side.snat_port));
+            && backend_side.is_some_and(|side| is_in_ebpf_snat_range(side.snat_port));
         let idle = if counts {
             service.idle_timeout.min(syn_sent_timeout(self.flows.half_open_count))
         } else {
@@ -532,7 +532,7 @@ impl Pipeline {
         }
         if service.persistence.is_some() {
             let reassign = persistent_backend(&self.flows, (service, index), key.client.ip(), now).is_none();
-            self.flows.hold_persistence_entry(inserted.flow_id, reassign);
+            self.flows.attach_flow_to_persistence_entry(inserted.flow_id, reassign);
         }
         self.flows.register_and_sync_flow(inserted.flow_id, now);
         Ok(inserted.flow_id)
@@ -576,7 +576,7 @@ impl Pipeline {
             return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Backend);
         }
         let service = &cx.forwarding_tables.services()[usize::from(index)];
-        let ends = NewEndpoints {
+        let ends = NatRewriteEndpoints {
             src: Some((service.vip, service.destination_port(port))),
             dst: Some((client.ip(), client.port())),
         };
@@ -601,7 +601,7 @@ impl Pipeline {
         let service = &cx.forwarding_tables.services()[usize::from(index)];
         let number = self.flows.service_and_backend_states.backend_state_index(index, backend);
         let port = service.destination_port_of_response(ip.ports().map_or(0, |(port, _)| port));
-        let ends = NewEndpoints { src: Some((service.vip, port)), dst: None };
+        let ends = NatRewriteEndpoints { src: Some((service.vip, port)), dst: None };
         // Address translation of this response needs no flow table entry. If the flow has an entry
         // anyway, update its state, so that the end of the connection is noticed.
         let state = self.flows.service_and_backend_states.service_state_index(index);
@@ -623,7 +623,7 @@ impl Pipeline {
             ip,
             service,
             number,
-            (ip.dst, service.backend_icmp_source),
+            (ip.dst, service.icmp_source_towards_backends),
             ends,
         )?;
         if let Some(id) = tracked {
@@ -645,7 +645,7 @@ impl Pipeline {
         service: &Service,
         number: u32,
         (client, router): (IpAddr, IpAddr),
-        ends: NewEndpoints,
+        ends: NatRewriteEndpoints,
     ) -> Result<Verdict, NotForwarded> {
         let required_lease = cx.require_forwarding_lease(service.group_id)?;
         validate_offload_metadata(frame, ip)?;
@@ -743,7 +743,7 @@ impl Pipeline {
                     frame.bytes,
                     ip,
                     &frame.offload,
-                    NewEndpoints { src: end(src), dst: end(dst) },
+                    NatRewriteEndpoints { src: end(src), dst: end(dst) },
                 );
                 rewrite::set_ipv4_id(frame.bytes, ip, id);
                 if routed {
@@ -871,7 +871,7 @@ impl Pipeline {
         ip: &IpInfo,
         quoted: &QuotedPacket,
     ) -> Result<Verdict, NotForwarded> {
-        let delivery = icmp::find_error_delivery(cx, &self.ports, &self.flows, ip, quoted)?;
+        let delivery = icmp::find_icmp_error_route(cx, &self.ports, &self.flows, ip, quoted)?;
         // The error belongs to a load-balanced flow, so any failure below counts as a drop.
         if frame.offload.needs_csum {
             return Err(Reason::BadOffload.into());
@@ -971,7 +971,7 @@ impl Pipeline {
 
 /// Passes an ICMP message or IP fragment to the kernel if its destination is a VIP that is assigned
 /// to this host. Such a packet is not counted as dropped.
-fn leave_local_delivery_to_host(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
+fn pass_to_kernel_if_local(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
     match stop {
         NotForwarded::Drop(_) if cx.forwarding_tables.is_local_address(ip.dst) => NotForwarded::NotOurs,
         stop => stop,
@@ -981,7 +981,7 @@ fn leave_local_delivery_to_host(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotFor
 /// Addresses a packet back to its sender by swapping its IP and MAC addresses, and resets its TTL.
 fn swap_source_and_destination(data: &mut [u8], d: &DissectedFrame, ip: &IpInfo) {
     // Swapping the addresses does not change any checksum.
-    let _ = rewrite::put_addresses(data, ip.l3_offset, ip.is_v6(), Some(ip.dst), Some(ip.src));
+    let _ = rewrite::rewrite_ip_header_addresses(data, ip.l3_offset, ip.is_v6(), Some(ip.dst), Some(ip.src));
     rewrite::set_ttl(data, ip, wire::ip::DEFAULT_TTL);
     bytes::put_array(data, 0, d.src);
     bytes::put_array(data, 6, d.dst);

@@ -21,12 +21,12 @@ pub(crate) struct Egress {
 
 /// The interface configuration of each port.
 #[derive(Debug)]
-pub(crate) struct InterfacePorts([Option<PortConfig>; Port::MAX_INTERFACES]);
+pub(crate) struct InterfaceConfigTable([Option<PortConfig>; Port::MAX_INTERFACES]);
 
-impl InterfacePorts {
-    pub(crate) fn new(service: PortConfig, inside: Vec<PortConfig>) -> InterfacePorts {
+impl InterfaceConfigTable {
+    pub(crate) fn new(service: PortConfig, inside: Vec<PortConfig>) -> InterfaceConfigTable {
         let mut ports = std::iter::once(service).chain(inside);
-        InterfacePorts(std::array::from_fn(|_| ports.next()))
+        InterfaceConfigTable(std::array::from_fn(|_| ports.next()))
     }
 
     pub(crate) fn all(&self) -> &[Option<PortConfig>; Port::MAX_INTERFACES] {
@@ -44,7 +44,7 @@ impl InterfacePorts {
 
     /// Returns the interface on which this node answers ARP and neighbour discovery for the
     /// address. `None` means every interface.
-    pub(crate) fn port_for_owned_address(&self, owned: &AddressRoles, address: IpAddr) -> Option<Port> {
+    pub(crate) fn arp_interface_for_address(&self, owned: &AddressRoles, address: IpAddr) -> Option<Port> {
         owned.arp_reply_interface(address, |port| self.get(port).map(|p| p.addresses.as_slice()))
     }
 

@@ -78,8 +78,11 @@ pub(crate) fn trace_flow(
         port: service.flow_key_port(port),
         client,
     };
-    let flow =
-        flows.flow_table.find(&key).filter(|_| !service.is_per_datagram()).map(|id| flows.flow_table.get(id));
+    let flow = flows
+        .flow_table
+        .find(&key)
+        .filter(|_| !service.schedules_each_datagram_separately())
+        .map(|id| flows.flow_table.get(id));
     let trace_without_backend = |reason| {
         Some(FlowTrace {
             existing_flow_backend: None,
@@ -95,7 +98,7 @@ pub(crate) fn trace_flow(
             client.ip()
         ));
     }
-    if service.is_per_datagram() {
+    if service.schedules_each_datagram_separately() {
         return trace_without_backend(
             "each datagram is sent to the next backend in round-robin order (udp_flows = datagram)"
                 .to_owned(),

@@ -18,7 +18,7 @@ pub(crate) type Endpoint = (IpAddr, u16);
 
 /// The new source and destination of a packet. `None` leaves that endpoint unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NewEndpoints {
+pub(crate) struct NatRewriteEndpoints {
     pub(crate) src: Option<Endpoint>,
     pub(crate) dst: Option<Endpoint>,
 }
@@ -51,7 +51,7 @@ pub(crate) fn put_u16(data: &mut [u8], at: usize, new: u16) -> ChecksumDelta {
 /// Writes addresses into the IP header at `l3` and updates the IPv4 header checksum. Returns the
 /// checksum delta of the pseudo-header.
 #[inline]
-pub(crate) fn put_addresses(
+pub(crate) fn rewrite_ip_header_addresses(
     data: &mut [u8],
     l3: usize,
     v6: bool,
@@ -108,8 +108,19 @@ pub(crate) fn set_ipv4_id(data: &mut [u8], ip: &IpInfo, id: Option<u16>) {
 /// Rewrites the addresses and ports of a TCP or UDP packet. A non-first fragment has no L4 header,
 /// so only its addresses change.
 #[inline]
-pub(crate) fn rewrite_endpoints(data: &mut [u8], ip: &IpInfo, offload: &OffloadMetadata, ends: NewEndpoints) {
-    let pseudo = put_addresses(data, ip.l3_offset, ip.is_v6(), ends.src.map(|e| e.0), ends.dst.map(|e| e.0));
+pub(crate) fn rewrite_endpoints(
+    data: &mut [u8],
+    ip: &IpInfo,
+    offload: &OffloadMetadata,
+    ends: NatRewriteEndpoints,
+) {
+    let pseudo = rewrite_ip_header_addresses(
+        data,
+        ip.l3_offset,
+        ip.is_v6(),
+        ends.src.map(|e| e.0),
+        ends.dst.map(|e| e.0),
+    );
     if matches!(ip.fragment, Fragment::NonFirst { .. }) {
         return;
     }

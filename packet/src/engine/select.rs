@@ -1,7 +1,7 @@
 //! Backend selection: Maglev slots, tracked flows, schedulers and the dead-backend policy. See
 //! `docs/internals/engine.md`.
 
-use super::client_rate::ClientRates;
+use super::client_rate::ClientConnectionRateLimiter;
 use super::flow_tracker::FlowTracker;
 use super::persistence::persistent_backend;
 use crate::drops::Reason;
@@ -63,7 +63,7 @@ impl From<Reason> for SelectionError {
 /// Selects backends and enforces per-client rate limits.
 #[derive(Debug, Default)]
 pub(crate) struct BackendSelector {
-    client_rates: ClientRates,
+    client_rates: ClientConnectionRateLimiter,
 }
 
 impl BackendSelector {
@@ -87,7 +87,7 @@ impl BackendSelector {
         // In an untracked UDP service, each datagram goes to the backend that its hash currently
         // selects.
         let needs_flow_lookup = service.tracks_all_flows
-            || service.is_per_datagram()
+            || service.schedules_each_datagram_separately()
             || tcp
                 && (slot.has_backend_changed()
                     || service.always_look_up_flows
@@ -96,7 +96,14 @@ impl BackendSelector {
             return match (backend_if_alive(service, slot.current_backend), slot.current_backend) {
                 (Some(backend), _) => {
                     let starts_flow = segment == SegmentKind::Syn;
-                    Ok(new_selection(flows, index, backend, FlowTracking::NotNeeded, starts_flow, hash))
+                    Ok(build_backend_selection(
+                        flows,
+                        index,
+                        backend,
+                        FlowTracking::NotNeeded,
+                        starts_flow,
+                        hash,
+                    ))
                 }
                 (None, Some(dead)) if tcp && segment != SegmentKind::Syn => {
                     apply_dead_backend_policy(flows, service, index, dead, hash, None)
@@ -104,7 +111,8 @@ impl BackendSelector {
                 (None, _) => Err(no_backend_error(service)),
             };
         }
-        if let Some(id) = flows.flow_table.find(key).filter(|_| !service.is_per_datagram()) {
+        if let Some(id) = flows.flow_table.find(key).filter(|_| !service.schedules_each_datagram_separately())
+        {
             match select_for_tracked_flow(flows, service, index, id, segment, now, hash) {
                 Some(Ok(chosen)) => return Ok(chosen),
                 Some(Err(no)) => return Err(no),
@@ -137,7 +145,7 @@ impl BackendSelector {
             } else {
                 FlowTracking::NotNeeded
             };
-            return Ok(new_selection(flows, index, backend, flow_tracking, false, hash));
+            return Ok(build_backend_selection(flows, index, backend, flow_tracking, false, hash));
         }
         let persistent = persistent_backend(flows, (service, index), client, now);
         apply_dead_backend_policy(flows, service, index, backend, hash, persistent)
@@ -185,7 +193,10 @@ fn select_for_tracked_flow(
         // to.
         return Some(Err(Reason::DeadBackend.into()));
     }
-    if service.closes_idle_connections() && segment != SegmentKind::Syn && flow.state() != State::Closed {
+    if service.resets_dead_backend_connections_eagerly()
+        && segment != SegmentKind::Syn
+        && flow.state() != State::Closed
+    {
         return Some(Err(SelectionError::Teardown(id)));
     }
     let client = flow.key().client.ip();
@@ -219,9 +230,10 @@ fn select_for_new_flow(
         Scheduler::LeastConn => select_least_connections(flows, service, index),
     };
     let backend = backend.ok_or(no_backend_error(service))?;
-    let must_track = !service.is_per_datagram() && (service.tracks_all_flows || slot.has_backend_changed());
+    let must_track = !service.schedules_each_datagram_separately()
+        && (service.tracks_all_flows || slot.has_backend_changed());
     let flow_tracking = if must_track { FlowTracking::Required } else { FlowTracking::NotNeeded };
-    Ok(new_selection(
+    Ok(build_backend_selection(
         flows,
         index,
         backend,
@@ -250,7 +262,7 @@ fn apply_dead_backend_policy(
             } else {
                 FlowTracking::NotNeeded
             };
-            Ok(new_selection(flows, index, backend, flow_tracking, false, hash))
+            Ok(build_backend_selection(flows, index, backend, flow_tracking, false, hash))
         }
     }
 }
@@ -271,7 +283,7 @@ fn rehash_flow(
     } else {
         FlowTracking::NotNeeded
     };
-    Ok(new_selection(flows, index, backend, flow_tracking, false, hash))
+    Ok(build_backend_selection(flows, index, backend, flow_tracking, false, hash))
 }
 
 /// Makes tracking optional for a UDP flow whose backend can be derived from the hash alone, so that
@@ -290,7 +302,7 @@ fn make_udp_tracking_optional(
     }
 }
 
-fn new_selection(
+fn build_backend_selection(
     flows: &FlowTracker,
     index: u16,
     backend: u16,

@@ -7,9 +7,9 @@ use super::counters::{EngineCounters, Event};
 use super::flow_cache::SnatReservation;
 use super::flow_tracker::FlowTracker;
 use super::half_open::MAX_HALF_OPEN;
-use super::ports::{Egress, InterfacePorts};
+use super::ports::{Egress, InterfaceConfigTable};
 use super::select::BackendSelection;
-use super::snat_port::{FIRST_UPPER_SNAT_PORT, SNAT_PORT_MAX, SNAT_PORT_MIN, is_in_lower_snat_port_range};
+use super::snat_port::{FIRST_UPPER_SNAT_PORT, SNAT_PORT_MAX, SNAT_PORT_MIN, is_in_ebpf_snat_range};
 use super::snat_sources::{SnatAddresses, SnatSourceCache};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, FlowKey, State};
@@ -42,7 +42,7 @@ struct SnatCandidates {
 impl SnatCandidates {
     fn in_port_range(&self, (start, ports): SnatPortRange) -> impl Iterator<Item = BackendKey> {
         let SnatCandidates { protocol, backend, hash, .. } = *self;
-        let SnatAddresses { by_snat_list_position: by_position, unique_addresses: all } =
+        let SnatAddresses { reachable_addresses_in_config_order: by_position, unique_addresses: all } =
             &*self.source_addresses;
         let first = hash::scale_to_range(hash, by_position.len() as u32 * ports);
         let snat = by_position[(first / ports) as usize];
@@ -77,7 +77,7 @@ pub(crate) struct SnatAllocator {
 impl SnatAllocator {
     /// Invalidates the cached SNAT addresses after the forwarding tables or the interface addresses
     /// have changed.
-    pub(crate) fn invalidate_cache(&mut self, ports: &InterfacePorts) {
+    pub(crate) fn invalidate_cache(&mut self, ports: &InterfaceConfigTable) {
         self.source_cache.reset(ports.all());
     }
 
@@ -114,7 +114,7 @@ impl SnatAllocator {
                 (true, false) => &[UPPER_SNAT_PORT_RANGE, LOWER_SNAT_PORT_RANGE],
             };
         for part in parts {
-            let shared = flows.ebpf_flow_cache.is_some() && is_in_lower_snat_port_range(part.0);
+            let shared = flows.ebpf_flow_cache.is_some() && is_in_ebpf_snat_range(part.0);
             for candidate in candidates.in_port_range(*part) {
                 if serves(&candidate) || flows.flow_table.find_by_backend_key(&candidate).is_some() {
                     continue;
@@ -141,10 +141,8 @@ impl SnatAllocator {
             if let Some((_, id, candidate)) = ended.min_by_key(|(last_seen, ..)| *last_seen) {
                 flows.remove_flow(id);
                 engine_counters.count_event(Event::FlowEvicted);
-                let shared = flows
-                    .ebpf_flow_cache
-                    .as_mut()
-                    .filter(|_| is_in_lower_snat_port_range(candidate.snat_port));
+                let shared =
+                    flows.ebpf_flow_cache.as_mut().filter(|_| is_in_ebpf_snat_range(candidate.snat_port));
                 if shared
                     .is_none_or(|cache| cache.reserve_snat_binding(&candidate) == SnatReservation::Reserved)
                 {

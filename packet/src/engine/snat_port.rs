@@ -12,6 +12,6 @@ pub const SNAT_PORT_MAX: u16 = 65_535;
 pub const FIRST_UPPER_SNAT_PORT: u16 = 49_152;
 
 /// Returns whether `snat_port` is in the lower range, which the eBPF program also allocates from.
-pub(crate) fn is_in_lower_snat_port_range(snat_port: u16) -> bool {
+pub(crate) fn is_in_ebpf_snat_range(snat_port: u16) -> bool {
     snat_port < FIRST_UPPER_SNAT_PORT
 }

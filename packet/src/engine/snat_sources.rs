@@ -41,7 +41,7 @@ pub(crate) struct BackendLocation {
 pub(crate) struct SnatAddresses {
     /// The VIP group's SNAT addresses, in their original order. Each address that the backends on
     /// this network cannot reach is replaced by one that they can reach.
-    pub(crate) by_snat_list_position: Box<[IpAddr]>,
+    pub(crate) reachable_addresses_in_config_order: Box<[IpAddr]>,
     /// The usable addresses without duplicates.
     pub(crate) unique_addresses: Box<[IpAddr]>,
 }
@@ -51,19 +51,19 @@ impl InterfaceNetworks {
         InterfaceNetworks(std::array::from_fn(|port| ports[port].as_ref().map(|p| p.addresses.clone())))
     }
 
-    fn addresses_on_port(&self, port: Port) -> Option<&[(IpAddr, u8)]> {
+    fn addresses_of_interface(&self, port: Port) -> Option<&[(IpAddr, u8)]> {
         self.0[port as usize].as_deref()
     }
 
     /// Returns [`PortConfig::source_address`] for `port`.
     pub(crate) fn source_address(&self, port: Port, v6: bool) -> Option<IpAddr> {
-        select_source_address(self.addresses_on_port(port)?, v6)
+        select_source_address(self.addresses_of_interface(port)?, v6)
     }
 
     /// Returns the location of a backend that is reached through `port` and `next_hop`.
     pub(crate) fn backend_location(&self, port: Port, next_hop: IpAddr) -> BackendLocation {
         let all = Port::ALL.into_iter().flat_map(|port| {
-            let addresses = self.addresses_on_port(port).unwrap_or(&[]).iter().enumerate();
+            let addresses = self.addresses_of_interface(port).unwrap_or(&[]).iter().enumerate();
             addresses.map(move |(place, (own, len))| (port, place, *own, *len))
         });
         let containing = all.filter(|(.., own, len)| is_in_network(*own, *len, next_hop));
@@ -80,12 +80,12 @@ impl InterfaceNetworks {
         service: &Service,
         place: BackendLocation,
     ) -> SnatAddresses {
-        let network = place.network.map(|(port, at)| self.addresses_on_port(port).unwrap_or(&[])[at]);
+        let network = place.network.map(|(port, at)| self.addresses_of_interface(port).unwrap_or(&[])[at]);
         let fits = |snat: &IpAddr| {
             let on_network = network.is_some_and(|(own, len)| is_in_network(own, len, *snat));
             let port = tables
                 .address_roles(*snat)
-                .and_then(|o| o.arp_reply_interface(*snat, |port| self.addresses_on_port(port)));
+                .and_then(|o| o.arp_reply_interface(*snat, |port| self.addresses_of_interface(port)));
             (on_network, port == Some(place.egress_port))
         };
         let best = service.snat_addresses.iter().map(fits).max().unwrap_or_default();
@@ -94,7 +94,7 @@ impl InterfaceNetworks {
         let by_position = service.snat_addresses.iter().enumerate();
         let by_position =
             by_position.map(|(i, snat)| if fits(snat) == best { *snat } else { all[i % all.len()] });
-        SnatAddresses { by_snat_list_position: by_position.collect(), unique_addresses: all }
+        SnatAddresses { reachable_addresses_in_config_order: by_position.collect(), unique_addresses: all }
     }
 }
 

@@ -12,7 +12,7 @@ use std::num::NonZeroU8;
 use std::time::Duration;
 
 use super::flow_estimator::FlowCountEstimator;
-use super::traffic::EngineTraffic;
+use super::traffic::UserSpaceBackendCounters;
 use crate::counters::BackendCounters;
 use crate::flow::{CLOSED_TIMEOUT, Flow, FlowKey, IdleTimeouts, State, UDP_TIMEOUT_AFTER_RESPONSE};
 use crate::hash;
@@ -38,7 +38,7 @@ pub(crate) struct ServiceState {
     /// The prefix length and timeout of [`Service::persistence`] in the active forwarding tables.
     pub(crate) persistence: Option<(NonZeroU8, Duration)>,
     /// Copy of [`Service::tracks_udp_only_for_nat`] from the active forwarding tables.
-    tracks_only_for_nat: bool,
+    is_udp_tracking_nat_only: bool,
 }
 
 /// Runtime state of one backend of a service.
@@ -105,28 +105,28 @@ fn have_same_backends(a: &Service, b: &Service) -> bool {
 
 /// Holds all service and backend states, and maps the active forwarding tables to them.
 #[derive(Debug, Default)]
-pub(crate) struct StateRegistry {
+pub(crate) struct ServiceAndBackendStates {
     services: Vec<ServiceState>,
     free_service_state_indexes: Vec<u32>,
     backends: Vec<BackendState>,
     free_backend_state_indexes: Vec<u32>,
     /// For each service in the active forwarding tables, the index of its runtime state and the
     /// indexes of its backends' runtime states.
-    active_state_indexes: Vec<(u32, Box<[u32]>)>,
+    state_indexes_by_active_service: Vec<(u32, Box<[u32]>)>,
     last_backend_generation: u32,
 }
 
-impl StateRegistry {
+impl ServiceAndBackendStates {
     /// Maps a service's `index` in the active forwarding tables to the index of its runtime state.
     #[inline]
     pub(crate) fn service_state_index(&self, index: u16) -> u32 {
-        self.active_state_indexes[usize::from(index)].0
+        self.state_indexes_by_active_service[usize::from(index)].0
     }
 
     /// Maps a backend's position in the active forwarding tables to the index of its runtime state.
     #[inline]
     pub(crate) fn backend_state_index(&self, service: u16, backend: u16) -> u32 {
-        self.active_state_indexes[usize::from(service)].1[usize::from(backend)]
+        self.state_indexes_by_active_service[usize::from(service)].1[usize::from(backend)]
     }
 
     #[inline]
@@ -206,8 +206,8 @@ impl StateRegistry {
     }
 
     /// If the backend with the index `number` is down or removed and its connections must be closed
-    /// ([`Service::closes_idle_connections`]), returns the backend's service.
-    pub(crate) fn service_needing_teardown<'a>(
+    /// ([`Service::resets_dead_backend_connections_eagerly`]), returns the backend's service.
+    pub(crate) fn service_if_backend_needs_teardown<'a>(
         &self,
         tables: &'a ForwardingTables,
         number: u32,
@@ -218,7 +218,7 @@ impl StateRegistry {
             Some(index) => !service.backends[usize::from(index)].alive,
             None => state.tracked_flows > 0,
         };
-        (is_dead && service.closes_idle_connections()).then_some(service)
+        (is_dead && service.resets_dead_backend_connections_eagerly()).then_some(service)
     }
 
     /// Returns the idle timeouts for a flow, given the service's configured timeout `open`.
@@ -227,7 +227,7 @@ impl StateRegistry {
         let is_short_of_ports = || self.backend(flow.backend_state_index).is_short_of_snat_ports();
         match flow.state() {
             State::Udp => {
-                let is_brief = self.service(flow.service()).tracks_only_for_nat;
+                let is_brief = self.service(flow.service()).is_udp_tracking_nat_only;
                 let answered = if is_brief { UDP_TIMEOUT_AFTER_RESPONSE.min(open) } else { open };
                 let shorten = |idle: Duration| {
                     if is_short_of_ports() { idle / PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR } else { idle }
@@ -293,7 +293,7 @@ impl StateRegistry {
         tables: &ForwardingTables,
         now: BootTime,
     ) {
-        let before = old.services().iter().zip(std::mem::take(&mut self.active_state_indexes));
+        let before = old.services().iter().zip(std::mem::take(&mut self.state_indexes_by_active_service));
         let mut before: HashMap<u32, (&Service, Box<[u32]>)> =
             before.map(|(service, (number, backends))| (number, (service, backends))).collect();
         self.services.iter_mut().for_each(|s| s.forwarding_table_index = None);
@@ -315,7 +315,7 @@ impl StateRegistry {
                 (Some(index as u16), service.may_deviate_from_maglev());
             state.is_active_active = service.all_active;
             state.persistence = service.persistence.as_ref().map(|p| (p.prefix_len, p.timeout));
-            state.tracks_only_for_nat = service.tracks_udp_only_for_nat;
+            state.is_udp_tracking_nat_only = service.tracks_udp_only_for_nat;
             let numbers = match before.remove(&number) {
                 Some((before, numbers)) if have_same_backends(before, service) => numbers,
                 _ => {
@@ -333,7 +333,7 @@ impl StateRegistry {
             }
             active.push((number, numbers));
         }
-        self.active_state_indexes = active;
+        self.state_indexes_by_active_service = active;
         self.free_unused_states();
     }
 
@@ -364,7 +364,7 @@ impl StateRegistry {
             may_deviate_from_maglev: false,
             is_active_active: false,
             persistence: None,
-            tracks_only_for_nat: false,
+            is_udp_tracking_nat_only: false,
         };
         if let Some(number) = self.free_service_state_indexes.pop() {
             self.services[number as usize] = state;
@@ -435,10 +435,10 @@ impl StateRegistry {
     pub(crate) fn counters(
         &self,
         tables: &ForwardingTables,
-        mut untracked_flows: impl FnMut(u32, &mut EngineTraffic<'_>) -> u64,
+        mut untracked_flows: impl FnMut(u32, &mut UserSpaceBackendCounters<'_>) -> u64,
     ) -> Vec<BackendCounters> {
         let mut counters = Vec::new();
-        for (service, (_, numbers)) in tables.services().iter().zip(&self.active_state_indexes) {
+        for (service, (_, numbers)) in tables.services().iter().zip(&self.state_indexes_by_active_service) {
             for (backend, &number) in service.backends.iter().zip(numbers) {
                 let state = self.backend(number);
                 let own = BackendCounters {
@@ -452,7 +452,8 @@ impl StateRegistry {
                     flows: u64::from(state.tracked_flows),
                     active_flows: u64::from(state.open_flows()),
                 };
-                let mut own = EngineTraffic { flow_estimator: &state.flow_estimator, counters: own };
+                let mut own =
+                    UserSpaceBackendCounters { flow_estimator: &state.flow_estimator, counters: own };
                 let untracked_flows = untracked_flows(number, &mut own);
                 counters.push(BackendCounters {
                     active_flows: own.counters.active_flows + untracked_flows,
@@ -479,7 +480,7 @@ mod tests {
     /// backends. Each backend is a tuple of its ID and the last byte of its address.
     type ServicesWithBackends = Vec<(u32, u16, Vec<(u32, u8)>)>;
 
-    fn tables_from_shape(shape: &ServicesWithBackends) -> Option<ForwardingTables> {
+    fn build_tables_for_services(shape: &ServicesWithBackends) -> Option<ForwardingTables> {
         let vip: IpAddr = Ipv4Addr::new(192, 0, 2, 100).into();
         let group = GroupPlan {
             id: 1,
@@ -526,8 +527,8 @@ mod tests {
         ForwardingTables::compile(ForwardingPlan { revision: 1, groups: vec![group], services }, None).ok()
     }
 
-    fn arbitrary_plan_shapes() -> impl Strategy<Value = Vec<(ServicesWithBackends, Vec<prop::sample::Index>)>>
-    {
+    fn arbitrary_service_config_sequence()
+    -> impl Strategy<Value = Vec<(ServicesWithBackends, Vec<prop::sample::Index>)>> {
         let backends =
             prop::collection::btree_map(0u32..4, 1u8..3, 0..4).prop_map(|b| b.into_iter().collect());
         let services = prop::collection::btree_map(0u32..4, (80u16..83, backends), 0..4);
@@ -541,15 +542,15 @@ mod tests {
         /// while it is configured, an index is not reused while a flow refers to it, and no two
         /// backends have the same index.
         #[test]
-        fn state_numbers_are_stable_and_unique_across_plan_changes(shapes in arbitrary_plan_shapes()) {
-            let mut states = StateRegistry::default();
+        fn state_numbers_are_stable_and_unique_across_plan_changes(shapes in arbitrary_service_config_sequence()) {
+            let mut states = ServiceAndBackendStates::default();
             let mut old = ForwardingTables::default();
             let mut last: HashMap<_, u32> = HashMap::new();
             // The backends that still have flows. The key is the backend's index, and the value is
             // its service, ID, address and port.
             let mut held: HashMap<u32, (u32, u32, IpAddr, u16)> = HashMap::new();
             for (shape, holds) in shapes {
-                let Some(new) = tables_from_shape(&shape) else { continue };
+                let Some(new) = build_tables_for_services(&shape) else { continue };
                 states.swap_forwarding_tables(&old, &new, BootTime(0));
                 let mut here = HashMap::new();
                 for (index, service) in new.services().iter().enumerate() {

@@ -20,7 +20,7 @@ use super::context::{FrameContext, NotForwarded};
 use super::counters::Event;
 use super::flow_tracker::FlowTracker;
 use super::frame::{FrameMut, Verdict};
-use super::generated_frames::{GeneratedFrames, TcpSegmentHeader, TcpSegmentPath};
+use super::generated_frames::{GeneratedFrames, GeneratedTcpSegmentRoute, TcpSegmentHeader};
 use super::pipeline::Pipeline;
 use super::token_bucket::TokenBucket;
 use crate::drops::Reason;
@@ -46,17 +46,17 @@ const FLOW_SLOTS_SCANNED_PER_STEP: usize = 8192;
 const DEAD_BACKEND_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of times that TCP probes are sent to both the client and the backend when a
 /// connection is being closed. Later attempts go only to the backend.
-const CLIENT_AND_BACKEND_CLOSE_ATTEMPTS: u8 = 5;
+const MAX_CLIENT_TEARDOWN_ATTEMPTS: u8 = 5;
 /// Interval between attempts to close a connection. Linux answers one invalid segment per
 /// connection every 500 ms (`tcp_invalid_ratelimit`).
 const TEARDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(600);
 /// Rate limit on further attempts to close connections that are still open after
-/// [`CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`] attempts. It is given in attempts per second, for all such
+/// [`MAX_CLIENT_TEARDOWN_ATTEMPTS`] attempts. It is given in attempts per second, for all such
 /// connections together.
-const BACKEND_ONLY_CLOSES_PER_SECOND: u32 = 200;
+const BACKEND_TEARDOWN_RETRIES_PER_SECOND: u32 = 200;
 /// How long the engine repeats its resets to a dead backend in `dsr` and `tunnel` mode, where it
 /// cannot see whether they had any effect. It starts again when the backend recovers.
-const UNCONFIRMED_RESET_RETRY_PERIOD: Duration = Duration::from_secs(60);
+const DSR_BACKEND_RESET_RETRY_DURATION: Duration = Duration::from_secs(60);
 /// Maximum number of connections to dead backends that can be in the process of closing. When it is
 /// exceeded, the connection whose next retry is due first is abandoned.
 const MAX_CONCURRENT_TEARDOWNS: usize = 1 << 16;
@@ -128,8 +128,9 @@ impl ConnectionCloser {
     /// engine retries closing its old connections, because the resets can now reach it.
     pub(super) fn on_plan_change(&mut self, flows: &FlowTracker, tables: &ForwardingTables, now: BootTime) {
         let states = &flows.service_and_backend_states;
-        let dead = (0..states.backend_state_count())
-            .filter_map(|number| Some((number, states.service_needing_teardown(tables, number)?.group_id)));
+        let dead = (0..states.backend_state_count()).filter_map(|number| {
+            Some((number, states.service_if_backend_needs_teardown(tables, number)?.group_id))
+        });
         let mut returned = std::mem::replace(&mut self.dead_backends, dead.collect());
         returned.retain(|&number, _| states.is_backend_alive(tables, number));
         self.next_dead_backend_check_at = now;
@@ -174,7 +175,7 @@ impl ConnectionCloser {
 
     /// Returns whether this node must close the connections of a backend, given the index of the
     /// backend's runtime state.
-    fn must_close(&self, cx: &FrameContext<'_>, backend: u32) -> bool {
+    fn must_close_backend_connections(&self, cx: &FrameContext<'_>, backend: u32) -> bool {
         self.dead_backends.get(&backend).is_some_and(|&group| cx.leases.get(group).may_forward(cx.now))
     }
 }
@@ -182,8 +183,8 @@ impl ConnectionCloser {
 /// The paths to both ends of a tracked connection.
 struct ConnectionPaths<'a> {
     service: &'a Service,
-    client: TcpSegmentPath,
-    backend: TcpSegmentPath,
+    client: GeneratedTcpSegmentRoute,
+    backend: GeneratedTcpSegmentRoute,
 }
 
 impl<'a> ConnectionPaths<'a> {
@@ -203,8 +204,8 @@ impl<'a> ConnectionPaths<'a> {
             flow.backend_key().map_or(key.client, |side| SocketAddr::new(side.snat_address, side.snat_port));
         Some(ConnectionPaths {
             service,
-            client: TcpSegmentPath::to_client(service, key.client, port),
-            backend: TcpSegmentPath::to_backend(service, src, port, (address, backend_port)),
+            client: GeneratedTcpSegmentRoute::to_client(service, key.client, port),
+            backend: GeneratedTcpSegmentRoute::to_backend(service, src, port, (address, backend_port)),
         })
     }
 }
@@ -228,7 +229,7 @@ impl Pipeline {
             closer.next_dead_backend_check_at = cx.now.plus(DEAD_BACKEND_CHECK_INTERVAL);
             let has_work = |&number: &u32| {
                 self.flows.service_and_backend_states.backend(number).open_flows() > 0
-                    && closer.must_close(cx, number)
+                    && closer.must_close_backend_connections(cx, number)
             };
             let has_work = closer.dead_backends.keys().any(has_work);
             closer.flow_table_scan_position = has_work.then_some(0);
@@ -247,7 +248,8 @@ impl Pipeline {
     fn scan_flows(&mut self, cx: &FrameContext<'_>, from: usize) -> Option<usize> {
         let to = from + FLOW_SLOTS_SCANNED_PER_STEP;
         let found = self.flows.flow_table.iter_slot_range(from, to).filter(|(_, flow)| {
-            flow.state() != State::Closed && self.connection_closer.must_close(cx, flow.backend_state_index)
+            flow.state() != State::Closed
+                && self.connection_closer.must_close_backend_connections(cx, flow.backend_state_index)
         });
         let found: Vec<(FlowId, State)> =
             found.map(|(id, flow)| (id, flow.state())).take(MAX_TEARDOWNS_PER_STEP).collect();
@@ -292,7 +294,7 @@ impl Pipeline {
             return;
         };
         let age = cx.now.since(teardown.started_at);
-        let is_two_sided = teardown.attempts < CLIENT_AND_BACKEND_CLOSE_ATTEMPTS;
+        let is_two_sided = teardown.attempts < MAX_CLIENT_TEARDOWN_ATTEMPTS;
         let is_done = if is_two_sided {
             teardown.client_closed && teardown.backend_closed
         } else {
@@ -338,14 +340,14 @@ impl Pipeline {
             }
         }
         // If the attempt counter overflows, restart it at an even number that is at least
-        // `CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`. Odd and even attempts then keep sending different
+        // `MAX_CLIENT_TEARDOWN_ATTEMPTS`. Odd and even attempts then keep sending different
         // probes, and the client is not probed again.
-        teardown.attempts = attempt.checked_add(1).unwrap_or(2 * CLIENT_AND_BACKEND_CLOSE_ATTEMPTS);
+        teardown.attempts = attempt.checked_add(1).unwrap_or(2 * MAX_CLIENT_TEARDOWN_ATTEMPTS);
         teardown.next_attempt_at = if is_two_sided {
             cx.now.plus(TEARDOWN_RETRY_INTERVAL)
-        } else if sees_responses || age < UNCONFIRMED_RESET_RETRY_PERIOD {
+        } else if sees_responses || age < DSR_BACKEND_RESET_RETRY_DURATION {
             let round = Duration::from_secs(self.connection_closer.teardowns.len() as u64)
-                / BACKEND_ONLY_CLOSES_PER_SECOND;
+                / BACKEND_TEARDOWN_RETRIES_PER_SECOND;
             cx.now.plus(round.max(TEARDOWN_RETRY_INTERVAL))
         } else {
             teardown.started_at.plus(MAX_CONNECTION_RESET_DURATION)
@@ -427,7 +429,7 @@ impl Pipeline {
         }
         let backend = &service.backends[usize::from(backend)];
         let client = SocketAddr::new(ip.src, header.source_port());
-        let path = TcpSegmentPath::to_backend(
+        let path = GeneratedTcpSegmentRoute::to_backend(
             service,
             client,
             header.destination_port(),

@@ -1,6 +1,6 @@
 //! Per-backend traffic counters of the eBPF program, and how they are merged with the engine's.
 
-use super::flow_estimator::{EstimatorWindows, FlowCountEstimator};
+use super::flow_estimator::{FlowCountEstimator, FlowCountHyperLogLog};
 
 /// Traffic of one backend that the eBPF program forwarded without the engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,17 +16,17 @@ pub struct OffloadedTraffic {
     pub new_flows: u64,
     /// HyperLogLog registers that count untracked flows, or `None` if the backend has had no such
     /// flows.
-    pub flow_estimator: Option<EstimatorWindows>,
+    pub flow_estimator: Option<FlowCountHyperLogLog>,
 }
 
 /// Counts the traffic that user space has forwarded for one backend.
-/// [`super::state::StateRegistry::counters`] passes this value to its callback.
-pub(crate) struct EngineTraffic<'a> {
+/// [`super::state::ServiceAndBackendStates::counters`] passes this value to its callback.
+pub(crate) struct UserSpaceBackendCounters<'a> {
     pub(crate) flow_estimator: &'a FlowCountEstimator,
     pub(crate) counters: crate::counters::BackendCounters,
 }
 
-impl EngineTraffic<'_> {
+impl UserSpaceBackendCounters<'_> {
     pub(super) fn add_offloaded(&mut self, passed: &OffloadedTraffic) {
         self.counters.packets += passed.packets;
         self.counters.bytes += passed.bytes;

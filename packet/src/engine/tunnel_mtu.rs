@@ -45,7 +45,7 @@ const RELAYED_ERRORS_PER_SECOND: u32 = 1000;
 
 /// The path MTUs of the backends in `tunnel` mode. There is at most one entry per backend.
 #[derive(Debug)]
-pub(crate) struct TunnelPaths {
+pub(crate) struct TunnelPathMtuTable {
     /// The backend address and encapsulation of each tunnel in the forwarding plan.
     tunnels: HashSet<(IpAddr, Encapsulation)>,
     /// The path MTU and its expiry time, for each backend whose path MTU is below the MTU of the
@@ -56,9 +56,9 @@ pub(crate) struct TunnelPaths {
     icmp_relay_limiter: TokenBucket,
 }
 
-impl TunnelPaths {
-    pub(super) fn new() -> TunnelPaths {
-        TunnelPaths {
+impl TunnelPathMtuTable {
+    pub(super) fn new() -> TunnelPathMtuTable {
+        TunnelPathMtuTable {
             tunnels: HashSet::new(),
             reduced_path_mtus: HashMap::new(),
             next_path_mtu_expiry: None,
@@ -80,7 +80,7 @@ impl TunnelPaths {
         });
     }
 
-    /// Returns when [`TunnelPaths::expire`] should be called next, if at all.
+    /// Returns when [`TunnelPathMtuTable::expire`] should be called next, if at all.
     pub(super) fn next_deadline(&self) -> Option<BootTime> {
         self.next_path_mtu_expiry
     }

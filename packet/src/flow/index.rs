@@ -17,61 +17,59 @@ const PAGE_SIZE: usize = 4096;
 /// A hash index that grows incrementally.
 #[derive(Debug)]
 pub(super) struct HashIndex {
-    hash_cells: HashCellArray,
+    current_bucket_array: HashBucketArray,
     /// The previous, smaller array while its entries are being migrated.
-    old_array_in_migration: Option<HashArrayMigration>,
+    resize_in_progress: Option<HashArrayMigration>,
 }
 
 #[derive(Debug)]
 struct HashArrayMigration {
-    cells: HashCellArray,
+    cells: HashBucketArray,
     /// The index of the next bucket to move during a resize. All earlier buckets of the old array
     /// are already empty.
-    next_cell_to_migrate: usize,
+    next_bucket_to_rehash: usize,
 }
 
 impl HashIndex {
     /// Creates an index that can hold `2 * entries` entries without growing, and commits its memory
     /// immediately.
     pub(super) fn new(entries: usize) -> HashIndex {
-        let mut index = HashIndex::with_cell_count((entries * 4).next_power_of_two().max(4));
-        for cell in index.hash_cells.cells.iter_mut().step_by(PAGE_SIZE / size_of::<u64>()) {
+        let mut index = HashIndex::with_hash_bucket_count((entries * 4).next_power_of_two().max(4));
+        for cell in index.current_bucket_array.cells.iter_mut().step_by(PAGE_SIZE / size_of::<u64>()) {
             // The memory must be written, or the kernel would allocate its pages only on first use.
             *std::hint::black_box(cell) = 0;
         }
         index
     }
 
-    fn with_cell_count(size: usize) -> HashIndex {
-        HashIndex { hash_cells: HashCellArray::new(size), old_array_in_migration: None }
+    fn with_hash_bucket_count(size: usize) -> HashIndex {
+        HashIndex { current_bucket_array: HashBucketArray::new(size), resize_in_progress: None }
     }
 
     /// Returns the first entry with this hash that `is_match` accepts.
     #[inline]
     pub(super) fn find(&self, hash: u32, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
-        let found = self.hash_cells.find(hash, &mut is_match);
-        found.or_else(|| {
-            self.old_array_in_migration.as_ref().and_then(|old| old.cells.find(hash, &mut is_match))
-        })
+        let found = self.current_bucket_array.find(hash, &mut is_match);
+        found.or_else(|| self.resize_in_progress.as_ref().and_then(|old| old.cells.find(hash, &mut is_match)))
     }
 
     /// Adds the flow number `entry` to the hash table under `hash`.
     pub(super) fn insert(&mut self, hash: u32, entry: u32) {
-        if self.old_array_in_migration.is_some() {
+        if self.resize_in_progress.is_some() {
             self.migrate_step();
-        } else if self.hash_cells.is_half_full() {
-            let larger = HashCellArray::new(self.hash_cells.cells.len() * 2);
-            let cells = std::mem::replace(&mut self.hash_cells, larger);
-            self.old_array_in_migration = Some(HashArrayMigration { cells, next_cell_to_migrate: 0 });
+        } else if self.current_bucket_array.is_half_full() {
+            let larger = HashBucketArray::new(self.current_bucket_array.cells.len() * 2);
+            let cells = std::mem::replace(&mut self.current_bucket_array, larger);
+            self.resize_in_progress = Some(HashArrayMigration { cells, next_bucket_to_rehash: 0 });
         }
-        self.hash_cells.insert(encode_hash_and_entry(hash, entry));
+        self.current_bucket_array.insert(encode_hash_and_entry(hash, entry));
     }
 
     /// Removes `entry`, which was inserted under `hash`.
     pub(super) fn remove(&mut self, hash: u32, entry: u32) {
         let wanted = encode_hash_and_entry(hash, entry);
-        if !self.hash_cells.remove(wanted)
-            && let Some(old) = &mut self.old_array_in_migration
+        if !self.current_bucket_array.remove(wanted)
+            && let Some(old) = &mut self.resize_in_progress
         {
             old.cells.remove(wanted);
         }
@@ -79,18 +77,18 @@ impl HashIndex {
 
     /// Continues an incremental resize by moving a few buckets from the old array to the new one.
     fn migrate_step(&mut self) {
-        let Some(old) = &mut self.old_array_in_migration else { return };
+        let Some(old) = &mut self.resize_in_progress else { return };
         for _ in 0..MIGRATION_STEPS_PER_INSERT {
-            match old.cells.cells.get(old.next_cell_to_migrate) {
-                Some(0) => old.next_cell_to_migrate += 1,
+            match old.cells.cells.get(old.next_bucket_to_rehash) {
+                Some(0) => old.next_bucket_to_rehash += 1,
                 // Do not advance the cursor, because backward-shift deletion may move another value
                 // into this bucket.
                 Some(&cell) => {
-                    old.cells.remove_with_backward_shift(old.next_cell_to_migrate);
-                    self.hash_cells.insert(cell);
+                    old.cells.remove_with_backward_shift(old.next_bucket_to_rehash);
+                    self.current_bucket_array.insert(cell);
                 }
                 None => {
-                    self.old_array_in_migration = None;
+                    self.resize_in_progress = None;
                     return;
                 }
             }
@@ -105,16 +103,16 @@ fn encode_hash_and_entry(hash: u32, entry: u32) -> u64 {
 
 /// The bucket array of the hash table. Its length is a power of two.
 #[derive(Debug)]
-struct HashCellArray {
+struct HashBucketArray {
     cells: Vec<u64>,
     index_mask: usize,
     len: usize,
 }
 
-impl HashCellArray {
+impl HashBucketArray {
     /// Allocates an array of zeroed buckets. Pages that are never touched use no memory.
-    fn new(size: usize) -> HashCellArray {
-        HashCellArray { cells: vec![0; size], index_mask: size - 1, len: 0 }
+    fn new(size: usize) -> HashBucketArray {
+        HashBucketArray { cells: vec![0; size], index_mask: size - 1, len: 0 }
     }
 
     fn is_half_full(&self) -> bool {
@@ -198,7 +196,7 @@ mod tests {
         /// hash table starts with four buckets and has to grow.
         #[test]
         fn index_behaves_like_a_multimap(ops in prop::collection::vec((0u8..3, 0u32..24, 0u32..48), 0..300)) {
-            let mut index = HashIndex::with_cell_count(4);
+            let mut index = HashIndex::with_hash_bucket_count(4);
             let mut model: Vec<(u32, u32)> = Vec::new();
             for (what, hash, entry) in ops {
                 let hash = hash.wrapping_sub(12);
@@ -234,13 +232,13 @@ mod tests {
         let hash = |n: u32| n.wrapping_mul(0x9e37_79b9);
         for n in 0..100_000 {
             index.insert(hash(n), n);
-            let HashCellArray { cells, len, .. } = &index.hash_cells;
+            let HashBucketArray { cells, len, .. } = &index.current_bucket_array;
             assert!(len * 2 <= cells.len() + 2, "{len} of {}", cells.len());
             assert!(cells.len() <= (4 * INITIAL_ENTRIES.max(n as usize + 1)).next_power_of_two());
         }
         for n in 0..100_000 {
             assert_eq!(index.find(hash(n), |entry| entry == n), Some(n));
         }
-        assert!(index.old_array_in_migration.is_none());
+        assert!(index.resize_in_progress.is_none());
     }
 }

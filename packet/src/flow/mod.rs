@@ -18,6 +18,6 @@ pub use self::key::{BackendKey, FlowKey};
 pub use self::state::{
     CLOSED_TIMEOUT, Direction, HALF_CLOSED_TIMEOUT, IdleTimeouts, MAX_CONNECTION_RESET_DURATION,
     SYN_SENT_TIMEOUT, SegmentKind, State, TIME_WAIT_TIMEOUT, UDP_TIMEOUT_AFTER_RESPONSE,
-    advance_two_way_state,
+    advance_bidirectional_flow_state,
 };
 pub use self::table::{ExpiryOutcome, FlowTable, InsertOutcome, MIN_IDLE_FOR_EVICTION, TableFull};

@@ -320,7 +320,7 @@ impl TrackingState {
 ///
 /// Returns the encoded state after `segment`, whether the previous state `bits` was steady, and
 /// whether a SYN would have reopened the flow. Returns `None` if `bits` is not a valid state.
-pub fn advance_two_way_state(
+pub fn advance_bidirectional_flow_state(
     bits: u8,
     segment: SegmentKind,
     direction: Direction,

@@ -233,12 +233,12 @@ impl FlowTable {
             persistence_prefix_len: None,
         };
         flow.set_idle_timeout(new.idle_timeout.into());
-        Ok(InsertOutcome { flow_id: self.store_and_index(flow), evicted })
+        Ok(InsertOutcome { flow_id: self.store_flow_and_update_indexes(flow), evicted })
     }
 
     /// Stores a flow and adds it to the indexes, timer wheel and queues. The table must not be
     /// full.
-    fn store_and_index(&mut self, flow: Flow) -> FlowId {
+    fn store_flow_and_update_indexes(&mut self, flow: Flow) -> FlowId {
         let (client_hash, backend_hash) = self.client_and_backend_hashes(&flow);
         let due_ns = flow.next_expiry_check_ns();
         let entry = match self.entries.free_slots.pop() {
@@ -302,7 +302,7 @@ impl FlowTable {
         }
         // Compare the whole tracking state and not only the connection state, because a flow that
         // stays `Closed` can still get a shorter idle timeout.
-        if before != after && self.timer_wheel.is_scheduled_too_late(due, due_ns) {
+        if before != after && self.timer_wheel.would_fire_after_deadline(due, due_ns) {
             self.timer_wheel.unlink(&mut self.entries, id.0);
             self.timer_wheel.schedule(&mut self.entries, id.0, due_ns);
         }
@@ -315,7 +315,7 @@ impl FlowTable {
     /// The flow has already been removed.
     pub fn remove(&mut self, id: FlowId) -> Flow {
         self.timer_wheel.unlink(&mut self.entries, id.0);
-        self.remove_flow_without_timer(id.0)
+        self.remove_unscheduled_flow(id.0)
     }
 
     /// Handles the next flow whose idle timeout expired before `now`. Each examined flow or timer
@@ -341,7 +341,7 @@ impl FlowTable {
         }
         while let Some(entry) = self.timer_wheel.pop_expired(&mut self.entries, now.0, budget) {
             if leaves(self.entries.get(entry)) {
-                return Some(ExpiryOutcome::Removed(self.remove_flow_without_timer(entry)));
+                return Some(ExpiryOutcome::Removed(self.remove_unscheduled_flow(entry)));
             }
             let is_own = self.entries.get(entry).received_in_sync_round == 0;
             let mut due_ns = self.entries.get(entry).next_expiry_check_ns();
@@ -365,7 +365,7 @@ impl FlowTable {
             let deadline_ns = flow.expires_at_ns();
             let after = flow.tracking_state.presumed_closed_state().filter(|_| deadline_ns > now.0);
             let Some(after) = after else {
-                return Some(ExpiryOutcome::Removed(self.remove_flow_without_timer(entry)));
+                return Some(ExpiryOutcome::Removed(self.remove_unscheduled_flow(entry)));
             };
             let before = std::mem::replace(&mut flow.tracking_state, after);
             self.eviction_queues.requeue(&mut self.entries, entry, before);
@@ -409,7 +409,7 @@ impl FlowTable {
         self.entries.slots.iter().flatten()
     }
 
-    fn remove_flow_without_timer(&mut self, entry: u32) -> Flow {
+    fn remove_unscheduled_flow(&mut self, entry: u32) -> Flow {
         self.eviction_queues.unlink(&mut self.entries, entry);
         let flow = self.entries.slots[entry as usize]
             .take()

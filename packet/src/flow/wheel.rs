@@ -68,10 +68,10 @@ impl TimerWheel {
     pub(super) fn schedule(&mut self, entries: &mut impl HasTimerLinks, entry: u32, deadline_ns: u64) {
         let tick = Self::tick_containing(deadline_ns)
             .clamp(self.next_tick_to_expire, self.next_tick_to_expire + TIMER_WHEEL_SLOT_COUNT as u64 - 1);
-        self.link_entry_at_tick(entries, entry, tick);
+        self.insert_timer_at_tick(entries, entry, tick);
     }
 
-    fn link_entry_at_tick(&mut self, entries: &mut impl HasTimerLinks, entry: u32, tick: u64) {
+    fn insert_timer_at_tick(&mut self, entries: &mut impl HasTimerLinks, entry: u32, tick: u64) {
         let head = &mut self.slot_heads[tick as usize % TIMER_WHEEL_SLOT_COUNT];
         let next = *head;
         *head = entry;
@@ -97,7 +97,7 @@ impl TimerWheel {
 
     /// Returns whether a timer that is scheduled for tick `due` would fire later than
     /// `deadline_ns`.
-    pub(super) fn is_scheduled_too_late(&self, due: u32, deadline_ns: u64) -> bool {
+    pub(super) fn would_fire_after_deadline(&self, due: u32, deadline_ns: u64) -> bool {
         let ahead = due.wrapping_sub(self.next_tick_to_expire as u32);
         Self::tick_containing(deadline_ns) < self.next_tick_to_expire + u64::from(ahead)
     }

@@ -8,14 +8,14 @@ use super::config::AfPacketConfig;
 use super::finding::PreflightFinding;
 use super::kernel;
 use super::kernel::lane::EbpfDataPath;
-use super::kernel::program::check::{DataPathChoice, EbpfTestLoad};
+use super::kernel::program::check::{DataPathChoice, EbpfPreflightLoadPolicy};
 use super::kernel::program::hook::Hook;
 
 /// Checks whether this machine can run a data path. Returns the findings, most severe first.
 pub fn run_preflight_checks(
     kind: DataPathKind,
     config: &AfPacketConfig,
-    trial: EbpfTestLoad,
+    trial: EbpfPreflightLoadPolicy,
 ) -> Vec<PreflightFinding> {
     match kind {
         DataPathKind::AfPacket => AfPacketDataPath::run_preflight_checks(config),

@@ -320,8 +320,8 @@ impl NetlinkThread {
         let _ = self.shared_state.wake_fd.read();
     }
 
-    fn read_changes(&mut self) -> io::Result<ChangeSummary> {
-        let mut seen = ChangeSummary::default();
+    fn read_changes(&mut self) -> io::Result<NetlinkChangeSummary> {
+        let mut seen = NetlinkChangeSummary::default();
         self.pending_changes.clear();
         while self.pending_changes.len() < MAX_CHANGES_PER_SNAPSHOT
             && wire::read_changes(&self.notification_socket, &mut self.pending_changes)?
@@ -364,7 +364,7 @@ impl NetlinkThread {
         let ours = self.watched_ifindexes();
         let routes = self.request_socket.routes(|index| ours.contains(&index))?;
         self.next_snapshot.routes =
-            Arc::new(Routes::preferring_interfaces(routes, |index| ours.contains(&index)));
+            Arc::new(Routes::preferring_data_path_interfaces(routes, |index| ours.contains(&index)));
         // An interface may have reappeared with a new ifindex. Read the neighbours again, because
         // those with the new ifindex have been ignored until now.
         if before != ours {
@@ -414,7 +414,7 @@ impl NetlinkThread {
 }
 
 #[derive(Default)]
-struct ChangeSummary {
+struct NetlinkChangeSummary {
     neighbours_changed: bool,
     links_or_routes_changed: bool,
 }

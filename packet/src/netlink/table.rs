@@ -83,8 +83,8 @@ pub struct Route {
 /// Routes of the main table, for longest-prefix match.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
-    v4: FamilyRoutes,
-    v6: FamilyRoutes,
+    v4: RoutesOfAddressFamily,
+    v6: RoutesOfAddressFamily,
     default_gateways: Vec<(u32, u32, IpAddr)>,
 }
 
@@ -92,7 +92,7 @@ pub struct Routes {
 /// host uses few prefix lengths, so a lookup takes only a few hash probes regardless of the number
 /// of routes.
 #[derive(Clone, Debug, Default)]
-struct FamilyRoutes {
+struct RoutesOfAddressFamily {
     by_prefix_len: Vec<(u8, RoutesByPrefix)>,
 }
 
@@ -139,7 +139,7 @@ impl Routes {
     /// true. Among routes to the same network, a route through such an interface wins regardless of
     /// the metric. Otherwise a default route on a management network could prevent all replies to
     /// clients.
-    pub fn preferring_interfaces(routes: Vec<Route>, ours: impl Fn(u32) -> bool) -> Routes {
+    pub fn preferring_data_path_interfaces(routes: Vec<Route>, ours: impl Fn(u32) -> bool) -> Routes {
         let is_usable = |route: &Route| match route.via {
             RouteTarget::OnLink { ifindex: index } | RouteTarget::Gateway { ifindex: index, .. } => {
                 ours(index)
@@ -364,12 +364,13 @@ mod tests {
         let near = test_route("198.51.100.0", 24, 0, RouteTarget::OnLink { ifindex: 9 });
         let all =
             vec![test_route("0.0.0.0", 0, 50, management), test_route("0.0.0.0", 0, 100, service), near];
-        let routes = Routes::preferring_interfaces(all, ours);
+        let routes = Routes::preferring_data_path_interfaces(all, ours);
         assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(service));
         assert_eq!(routes.lookup(parse_ip("198.51.100.7")), Some(near.via));
         // A route through the management interface is kept if there is no alternative. The caller
         // can then see that the route does not use an interface of the data path.
-        let routes = Routes::preferring_interfaces(vec![test_route("0.0.0.0", 0, 50, management)], ours);
+        let routes =
+            Routes::preferring_data_path_interfaces(vec![test_route("0.0.0.0", 0, 50, management)], ours);
         assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(management));
     }
 

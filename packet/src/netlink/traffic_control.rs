@@ -21,7 +21,7 @@ const FILTER_NAME: &str = "komainu";
 const FILTER_PRIORITY: u32 = 1;
 /// The priority of the tc filter that fences local VIPs. It runs directly after the data path's
 /// filter.
-const FENCE_PRIORITY: u32 = 2;
+const VIP_FENCING_FILTER_PRIORITY: u32 = 2;
 const FILTER_HANDLE: u16 = 0x6b6d;
 
 /// `TCA_BPF_OPS_LEN` and `TCA_BPF_OPS` (linux/pkt_cls.h).
@@ -60,8 +60,12 @@ pub fn attach_tc_filter(ifindex: u32, program: FilterProgram<'_>, direction: Dir
 ///
 /// # Errors
 /// The kernel rejects the qdisc or the filter.
-pub fn attach_fence(ifindex: u32, program: BorrowedFd<'_>, direction: Direction) -> io::Result<()> {
-    attach_with_priority(ifindex, FilterProgram::Ebpf(program), direction, FENCE_PRIORITY)
+pub fn attach_vip_fencing_filter(
+    ifindex: u32,
+    program: BorrowedFd<'_>,
+    direction: Direction,
+) -> io::Result<()> {
+    attach_with_priority(ifindex, FilterProgram::Ebpf(program), direction, VIP_FENCING_FILTER_PRIORITY)
 }
 
 fn attach_with_priority(
@@ -128,8 +132,8 @@ pub fn detach_ingress_filter(ifindex: u32) -> io::Result<()> {
 ///
 /// # Errors
 /// The filter does not exist, or the kernel rejects the request.
-pub fn detach_fence(ifindex: u32, direction: Direction) -> io::Result<()> {
-    delete_filter(filter_message(ifindex, direction, FENCE_PRIORITY))
+pub fn detach_vip_fencing_filter(ifindex: u32, direction: Direction) -> io::Result<()> {
+    delete_filter(filter_message(ifindex, direction, VIP_FENCING_FILTER_PRIORITY))
 }
 
 fn delete_filter(filter: TcMessage) -> io::Result<()> {

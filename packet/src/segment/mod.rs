@@ -1,5 +1,5 @@
 //! Layer-2 communication on the service network. [`SegmentSocket`] exchanges datagrams between two
-//! load balancers. [`SegmentProbe`] checks whether the gateway is reachable and whether another
+//! load balancers. [`ArpNdpProber`] checks whether the gateway is reachable and whether another
 //! host answers for an address.
 //!
 //! Neither needs an IP address. They reach exactly as far as a VIP announcement does, which is the
@@ -8,5 +8,5 @@
 mod probe;
 mod socket;
 
-pub use self::probe::{MAX_PROBED_ADDRESSES, SegmentProbe, SegmentProbeResult};
+pub use self::probe::{ArpNdpProbeResult, ArpNdpProber, MAX_PROBED_ADDRESSES};
 pub use self::socket::{ETHERTYPE, MAX_PAYLOAD_LEN, SegmentSocket};

@@ -34,7 +34,7 @@ const MAX_FRAME_LEN: usize = 512;
 
 /// The result of probing a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SegmentProbeResult {
+pub struct ArpNdpProbeResult {
     /// Whether the gateway responded.
     pub gateway_responded: bool,
     /// A probed address that another host answered for or announced, with that host's MAC address.
@@ -46,21 +46,21 @@ pub struct SegmentProbeResult {
 /// Keep it open across consecutive probes. Closing a packet socket can take tens of milliseconds,
 /// and responses that arrive between probes count towards the next one.
 #[derive(Debug)]
-pub struct SegmentProbe {
+pub struct ArpNdpProber {
     ifindex: i32,
     sockets: [OwnedFd; 2],
 }
 
-impl SegmentProbe {
+impl ArpNdpProber {
     /// Opens the probe sockets on `interface`, in the network namespace of the calling thread.
     ///
     /// # Errors
     /// The interface does not exist, or `EPERM` without `CAP_NET_RAW`.
-    pub fn open(interface: &str) -> io::Result<SegmentProbe> {
+    pub fn open(interface: &str) -> io::Result<ArpNdpProber> {
         let ifindex = nix::net::if_::if_nametoindex(interface)? as i32;
         let sockets =
             [open_probe_socket(ifindex, libc::ETH_P_ARP)?, open_probe_socket(ifindex, libc::ETH_P_IPV6)?];
-        Ok(SegmentProbe { ifindex, sockets })
+        Ok(ArpNdpProber { ifindex, sockets })
     }
 
     /// Probes for `gateway` and `addresses` from the MAC address `own`, and collects responses for
@@ -75,11 +75,11 @@ impl SegmentProbe {
         gateway: Option<IpAddr>,
         addresses: &[IpAddr],
         timeout: Duration,
-    ) -> io::Result<SegmentProbeResult> {
+    ) -> io::Result<ArpNdpProbeResult> {
         let targets: BTreeSet<IpAddr> = addresses.iter().copied().take(MAX_PROBED_ADDRESSES).collect();
         let all = gateway.iter().chain(&targets).copied().collect();
         let claims = self.send_probes(own, &all, timeout, usize::MAX)?;
-        Ok(SegmentProbeResult {
+        Ok(ArpNdpProbeResult {
             gateway_responded: gateway.is_some_and(|g| claims.contains_key(&g)),
             conflicting_address: targets.iter().find_map(|a| Some((*a, *claims.get(a)?))),
         })

@@ -59,7 +59,7 @@ pub(crate) fn test_forwarding_plan() -> ForwardingPlan {
     ForwardingPlan { revision: 3, groups: vec![test_group_plan(1)], services: vec![test_service_plan(1, 80)] }
 }
 
-fn compile_error_after(change: impl FnOnce(&mut ForwardingPlan)) -> String {
+fn compile_error_for_modified_plan(change: impl FnOnce(&mut ForwardingPlan)) -> String {
     let mut plan = test_forwarding_plan();
     change(&mut plan);
     ForwardingTables::compile(plan, None).unwrap_err().to_string()
@@ -71,12 +71,12 @@ fn lookups_find_addresses_services_and_backends() {
     assert_eq!(tables.revision(), 3);
     assert_eq!(tables.find_service(parse_ip("192.0.2.100"), 80, Protocol::Tcp), Some(0));
     assert_eq!(tables.find_service(parse_ip("192.0.2.100"), 80, Protocol::Udp), None);
-    assert_eq!(tables.transparent_backend(parse_ip("10.0.0.12"), 80, Protocol::Tcp), Some((0, 1)));
+    assert_eq!(tables.find_transparent_nat_backend(parse_ip("10.0.0.12"), 80, Protocol::Tcp), Some((0, 1)));
     assert!(
         tables.is_transparent_backend(parse_ip("10.0.0.11"))
             && !tables.is_transparent_backend(parse_ip("10.0.0.13"))
     );
-    assert_eq!(tables.services()[0].backend_icmp_source, parse_ip("10.0.0.1"));
+    assert_eq!(tables.services()[0].icmp_source_towards_backends, parse_ip("10.0.0.1"));
     assert!(tables.address_roles(parse_ip("192.0.2.100")).unwrap().is_vip);
     assert!(tables.address_roles(parse_ip("192.0.2.102")).is_none());
 }
@@ -86,29 +86,38 @@ fn invalid_plans_are_rejected_with_a_specific_reason() {
     let cases: [(&str, String); 9] = [
         (
             "snat",
-            compile_error_after(|p| {
+            compile_error_for_modified_plan(|p| {
                 p.services[0].mode = Mode::Nat;
                 p.groups[0].snat_addresses.clear();
             }),
         ),
-        ("same address, port", compile_error_after(|p| p.services.push(test_service_plan(2, 80)))),
-        ("cannot be distinguished", compile_error_after(|p| p.services.push(test_service_plan(2, 81)))),
-        ("same family", compile_error_after(|p| p.services[0].backends[0].address = parse_ip("2001:db8::1"))),
+        (
+            "same address, port",
+            compile_error_for_modified_plan(|p| p.services.push(test_service_plan(2, 80))),
+        ),
+        (
+            "cannot be distinguished",
+            compile_error_for_modified_plan(|p| p.services.push(test_service_plan(2, 81))),
+        ),
+        (
+            "same family",
+            compile_error_for_modified_plan(|p| p.services[0].backends[0].address = parse_ip("2001:db8::1")),
+        ),
         (
             "not a VIP of the service's group",
-            compile_error_after(|p| p.services[0].vip = parse_ip("192.0.2.7")),
+            compile_error_for_modified_plan(|p| p.services[0].vip = parse_ip("192.0.2.7")),
         ),
-        ("no VIP group has this ID", compile_error_after(|p| p.services[0].group_id = 2)),
+        ("no VIP group has this ID", compile_error_for_modified_plan(|p| p.services[0].group_id = 2)),
         (
             "does not rewrite ports",
-            compile_error_after(|p| {
+            compile_error_for_modified_plan(|p| {
                 p.services[0].mode = Mode::Dsr;
                 p.services[0].backends[0].port = 8080;
             }),
         ),
         (
             "lease cell",
-            compile_error_after(|p| {
+            compile_error_for_modified_plan(|p| {
                 p.groups.push(GroupPlan {
                     vips: vec![],
                     inside_vips: vec![],
@@ -119,7 +128,7 @@ fn invalid_plans_are_rejected_with_a_specific_reason() {
         ),
         (
             "cannot be used as a backend",
-            compile_error_after(|p| p.services[0].backends[0].address = parse_ip("192.0.2.101")),
+            compile_error_for_modified_plan(|p| p.services[0].backends[0].address = parse_ip("192.0.2.101")),
         ),
     ];
     for (part, message) in cases {
@@ -144,7 +153,7 @@ fn single_port_takes_precedence_and_then_the_smallest_range() {
     for (port, index) in [(80, 0), (81, 1), (4999, 1), (5000, 2), (5999, 2), (6000, 1), (65535, 1)] {
         assert_eq!(tables.find_service(parse_ip("192.0.2.100"), port, Protocol::Tcp), Some(index), "{port}");
         assert_eq!(
-            tables.transparent_backend(parse_ip("10.0.0.12"), port, Protocol::Tcp),
+            tables.find_transparent_nat_backend(parse_ip("10.0.0.12"), port, Protocol::Tcp),
             Some((index, 1)),
             "{port}"
         );
@@ -155,9 +164,9 @@ fn single_port_takes_precedence_and_then_the_smallest_range() {
 
 #[test]
 fn conflicting_port_ranges_are_rejected() {
-    let with = |services: Vec<ServicePlan>| compile_error_after(|p| p.services.extend(services));
+    let with = |services: Vec<ServicePlan>| compile_error_for_modified_plan(|p| p.services.extend(services));
     let elsewhere = |service: ServicePlan| {
-        compile_error_after(|p| {
+        compile_error_for_modified_plan(|p| {
             p.groups[0].vips.push(parse_ip("192.0.2.103"));
             p.services.extend([
                 port_range_service(2, 5000, 5999),

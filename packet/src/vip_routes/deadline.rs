@@ -23,16 +23,16 @@ const SOLE_ANNOUNCER_OFFSET: u64 = 24;
 /// The deadline of the VIP routes, shared between the daemon and its monitor. See the [module
 /// documentation](self).
 #[derive(Debug)]
-pub struct RouteDeadline(File);
+pub struct SharedVipRouteDeadline(File);
 
-impl RouteDeadline {
+impl SharedVipRouteDeadline {
     /// Creates the shared memory for the routing table `table`, initially without routes. Child
-    /// processes inherit its descriptor ([`RouteDeadline::raw_fd`]).
+    /// processes inherit its descriptor ([`SharedVipRouteDeadline::raw_fd`]).
     ///
     /// # Errors
     /// The memfd could not be created or written.
-    pub fn new(table: u8) -> io::Result<RouteDeadline> {
-        let deadline = RouteDeadline(memfd_create(c"komainu-routes", MFdFlags::empty())?.into());
+    pub fn new(table: u8) -> io::Result<SharedVipRouteDeadline> {
+        let deadline = SharedVipRouteDeadline(memfd_create(c"komainu-routes", MFdFlags::empty())?.into());
         for (word, value) in [
             (DEADLINE_OFFSET, 0),
             (TABLE_ID_OFFSET, table.into()),
@@ -48,8 +48,8 @@ impl RouteDeadline {
     ///
     /// # Errors
     /// The descriptor cannot be read or is too short to be this shared memory.
-    pub fn open(fd: OwnedFd) -> io::Result<RouteDeadline> {
-        let deadline = RouteDeadline(fd.into());
+    pub fn open(fd: OwnedFd) -> io::Result<SharedVipRouteDeadline> {
+        let deadline = SharedVipRouteDeadline(fd.into());
         let mut word = [0; 8];
         deadline.0.read_exact_at(&mut word, SOLE_ANNOUNCER_OFFSET)?;
         Ok(deadline)
@@ -115,14 +115,14 @@ mod tests {
 
     #[test]
     fn daemon_and_monitor_see_each_others_writes() {
-        let own = RouteDeadline::new(177).unwrap();
-        let monitor = RouteDeadline::open(own.0.try_clone().unwrap().into()).unwrap();
+        let own = SharedVipRouteDeadline::new(177).unwrap();
+        let monitor = SharedVipRouteDeadline::open(own.0.try_clone().unwrap().into()).unwrap();
         assert_eq!((monitor.route_table_id(), monitor.get(), own.withdrawal_count()), (177, BootTime(0), 0));
         own.set(BootTime(u64::MAX));
         assert_eq!(monitor.get(), BootTime(u64::MAX));
         monitor.record_withdrawal();
         assert_eq!((own.get(), own.withdrawal_count()), (BootTime(0), 1));
         let other = memfd_create(c"other", MFdFlags::MFD_CLOEXEC).unwrap();
-        assert!(RouteDeadline::open(other).is_err());
+        assert!(SharedVipRouteDeadline::open(other).is_err());
     }
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use crate::netlink::VipRouteTable;
 use crate::plan::MAX_GROUPS;
 use crate::time::BootTime;
-pub use deadline::RouteDeadline;
+pub use deadline::SharedVipRouteDeadline;
 
 /// Maximum interval between two reconciliations while there are groups to announce. Routes that the
 /// kernel rejected are retried at this interval.
@@ -90,7 +90,7 @@ struct RouteThreadShared {
     /// Whether any VIP route is installed. If so, each lease renewal must also extend the deadline
     /// at which the monitor process withdraws the routes.
     has_routes: AtomicBool,
-    route_deadline: Arc<RouteDeadline>,
+    route_deadline: Arc<SharedVipRouteDeadline>,
     route_failure: Mutex<Option<RouteFailure>>,
     stop_requested: AtomicBool,
 }
@@ -102,7 +102,10 @@ impl VipRoutes {
     ///
     /// # Errors
     /// The netlink socket or the thread could not be created.
-    pub fn start(deadline: Arc<RouteDeadline>, device: Result<u32, String>) -> io::Result<VipRoutes> {
+    pub fn start(
+        deadline: Arc<SharedVipRouteDeadline>,
+        device: Result<u32, String>,
+    ) -> io::Result<VipRoutes> {
         let table = VipRouteTable::open(deadline.route_table_id())?;
         let shared = Arc::new(RouteThreadShared {
             lease_deadlines: (0..MAX_GROUPS).map(|_| AtomicU64::new(0)).collect(),
@@ -121,7 +124,7 @@ impl VipRoutes {
             announced_groups: BTreeSet::new(),
             is_sole_announcer: false,
             last_withdrawal_count: 0,
-            rewrite_routes_at: BootTime(0),
+            next_route_refresh_at: BootTime(0),
         };
         let handle =
             std::thread::Builder::new().name("komainu-routes".to_owned()).spawn(move || worker.run())?;
@@ -205,7 +208,7 @@ struct RouteThread {
     is_sole_announcer: bool,
     /// How many times the monitor process had withdrawn the routes at the last check.
     last_withdrawal_count: u64,
-    rewrite_routes_at: BootTime,
+    next_route_refresh_at: BootTime,
 }
 
 impl RouteThread {
@@ -231,10 +234,10 @@ impl RouteThread {
     fn reconcile(&mut self, now: BootTime) -> Duration {
         let groups = Arc::clone(&lock_ignoring_poison(&self.shared_state.groups_to_announce));
         let withdrawals = self.shared_state.route_deadline.withdrawal_count();
-        let rewrite_all = self.rewrite_routes_at <= now || withdrawals != self.last_withdrawal_count;
+        let rewrite_all = self.next_route_refresh_at <= now || withdrawals != self.last_withdrawal_count;
         if rewrite_all {
             let intervals = 1 + (self.installed_routes.len() / MAX_ROUTE_REWRITES_PER_INTERVAL) as u32;
-            (self.last_withdrawal_count, self.rewrite_routes_at) =
+            (self.last_withdrawal_count, self.next_route_refresh_at) =
                 (withdrawals, now.plus(ROUTE_REWRITE_INTERVAL * intervals));
         }
         let until = |group: &AnnouncedGroup| {
@@ -334,7 +337,7 @@ impl RouteThread {
 /// Runs in the monitor process, and withdraws the routes of a daemon that has died or stalled.
 #[derive(Debug)]
 pub struct RouteWatchdog {
-    route_deadline: RouteDeadline,
+    route_deadline: SharedVipRouteDeadline,
     route_table: VipRouteTable,
 }
 
@@ -343,7 +346,7 @@ impl RouteWatchdog {
     ///
     /// # Errors
     /// The netlink socket could not be opened.
-    pub fn new(deadline: RouteDeadline) -> io::Result<RouteWatchdog> {
+    pub fn new(deadline: SharedVipRouteDeadline) -> io::Result<RouteWatchdog> {
         let table = VipRouteTable::open(deadline.route_table_id())?;
         Ok(RouteWatchdog { route_deadline: deadline, route_table: table })
     }

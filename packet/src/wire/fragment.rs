@@ -35,7 +35,7 @@ pub fn split_ipv4(packet: &[u8], mtu: usize, mut emit: impl FnMut(&[u8], &[u8]))
             fragment.fill_checksum();
         }
         emit(&header, data);
-        blank_uncopied_options(&mut header);
+        erase_first_fragment_only_options(&mut header);
     }
 }
 
@@ -64,7 +64,7 @@ fn split_fragment_payload(data: &[u8], capacity: usize) -> impl Iterator<Item = 
 
 /// Replaces the IPv4 options that belong only in the first fragment with "no operation", so that
 /// the header keeps its length.
-fn blank_uncopied_options(header: &mut [u8]) {
+fn erase_first_fragment_only_options(header: &mut [u8]) {
     let mut at = ipv4::MIN_HEADER_LEN;
     loop {
         match bytes::read_u8(header, at) {

@@ -6,7 +6,9 @@
 //! configuration as a whole.
 
 use super::ConvertError;
-use super::keys::{WireValue, addresses_to_strings, convert, convert_port, parse_address, parse_addresses};
+use super::keys::{
+    ProtobufConvertible, addresses_to_strings, convert, convert_port, parse_address, parse_addresses,
+};
 use crate::domain::{
     Announce, BackendProtocol, BackendTls, DEFAULT_TCP_IDLE_MS, DEFAULT_UDP_IDLE_MS, DEFAULT_WEIGHT,
     DeadBackend, Encapsulation, UdpFlows,
@@ -62,7 +64,7 @@ macro_rules! impl_enum_conversions {
             }
         }
 
-        impl WireValue<i32> for domain::$name {
+        impl ProtobufConvertible<i32> for domain::$name {
             fn to_message(&self) -> i32 {
                 self.to_wire()
             }
@@ -72,7 +74,7 @@ macro_rules! impl_enum_conversions {
             }
         }
 
-        impl WireValue<i32> for Option<domain::$name> {
+        impl ProtobufConvertible<i32> for Option<domain::$name> {
             fn to_message(&self) -> i32 {
                 self.map_or(0, domain::$name::to_wire)
             }
@@ -128,7 +130,7 @@ group_keys!(convert {
     from_message(group) {
         name: group.name.clone(),
         vips: parse_addresses("vips", &group.vips)?,
-        track: convert_tracked_checks(group)?
+        track: convert_group_tracked_checks(group)?
     }
 });
 
@@ -154,7 +156,7 @@ impl TryFrom<&wire::TrackedCheck> for domain::TrackedCheck {
     }
 }
 
-fn convert_tracked_checks(group: &wire::Group) -> Result<Vec<domain::TrackedCheck>, ConvertError> {
+fn convert_group_tracked_checks(group: &wire::Group) -> Result<Vec<domain::TrackedCheck>, ConvertError> {
     let converted = group.track.iter().enumerate().map(|(i, tracked)| {
         domain::TrackedCheck::try_from(tracked).map_err(|e| e.with_parent_field(&format!("track[{i}]")))
     });
@@ -239,7 +241,7 @@ backend_keys!(convert {
         },
         // Port 0 means no port. Validation checks whether the service allows that.
         port: if backend.port == 0 { 0 } else { convert_port("port", backend.port)? },
-        admin: WireValue::from_message(&backend.admin, "admin", None)?
+        admin: ProtobufConvertible::from_message(&backend.admin, "admin", None)?
     }
 });
 
@@ -503,7 +505,7 @@ mod tests {
         }
     }
 
-    fn test_wire_service() -> wire::Service {
+    fn test_protobuf_service() -> wire::Service {
         wire::Service {
             name: "web".into(),
             vip: "192.0.2.100".into(),
@@ -521,7 +523,7 @@ mod tests {
 
     #[test]
     fn absent_fields_take_their_default() {
-        let service = domain::Service::try_from(&test_wire_service()).unwrap();
+        let service = domain::Service::try_from(&test_protobuf_service()).unwrap();
         assert_eq!(service.protocol, domain::Protocol::Tcp);
         assert_eq!(service.scheduler, domain::Scheduler::Maglev);
         assert_eq!(service.health, domain::HealthCheck::default());
@@ -532,7 +534,7 @@ mod tests {
 
     #[test]
     fn explicit_weight_zero_is_not_replaced_by_the_default() {
-        let mut wire = test_wire_service();
+        let mut wire = test_protobuf_service();
         wire.backends[0].weight = Some(0);
         assert_eq!(domain::Service::try_from(&wire).unwrap().backends[0].weight, 0);
     }
@@ -555,7 +557,7 @@ mod tests {
             ),
         ];
         for (spoil, field, value) in rows {
-            let mut wrong = test_wire_service();
+            let mut wrong = test_protobuf_service();
             spoil(&mut wrong);
             let document = wire::Document { groups: vec![], services: vec![wrong] };
             let error = domain::Document::try_from(&document).unwrap_err();

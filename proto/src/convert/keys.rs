@@ -9,7 +9,7 @@ use crate::password::Password;
 use crate::ports::{LocalPort, PortsError};
 
 /// Converts the value of a key to and from its protobuf type `W`.
-pub(super) trait WireValue<W>: Sized {
+pub(super) trait ProtobufConvertible<W>: Sized {
     /// Converts to the protobuf value.
     fn to_message(&self) -> W;
 
@@ -19,7 +19,7 @@ pub(super) trait WireValue<W>: Sized {
 }
 
 /// Most keys have the same type in the domain and in protobuf.
-impl<T: Clone> WireValue<T> for T {
+impl<T: Clone> ProtobufConvertible<T> for T {
     fn to_message(&self) -> T {
         self.clone()
     }
@@ -30,7 +30,7 @@ impl<T: Clone> WireValue<T> for T {
 }
 
 macro_rules! impl_optional_wire_value {
-    ($($type:ty),+) => { $(impl WireValue<Option<$type>> for $type {
+    ($($type:ty),+) => { $(impl ProtobufConvertible<Option<$type>> for $type {
         fn to_message(&self) -> Option<$type> {
             Some(self.clone())
         }
@@ -42,7 +42,7 @@ macro_rules! impl_optional_wire_value {
 }
 impl_optional_wire_value!(u32, String);
 
-impl WireValue<Option<u32>> for Option<u16> {
+impl ProtobufConvertible<Option<u32>> for Option<u16> {
     fn to_message(&self) -> Option<u32> {
         self.map(Into::into)
     }
@@ -52,7 +52,7 @@ impl WireValue<Option<u32>> for Option<u16> {
     }
 }
 
-impl WireValue<Vec<String>> for Vec<IpAddr> {
+impl ProtobufConvertible<Vec<String>> for Vec<IpAddr> {
     fn to_message(&self) -> Vec<String> {
         addresses_to_strings(self)
     }
@@ -62,7 +62,7 @@ impl WireValue<Vec<String>> for Vec<IpAddr> {
     }
 }
 
-impl WireValue<Vec<String>> for Vec<Network> {
+impl ProtobufConvertible<Vec<String>> for Vec<Network> {
     fn to_message(&self) -> Vec<String> {
         self.iter().map(ToString::to_string).collect()
     }
@@ -76,7 +76,7 @@ impl WireValue<Vec<String>> for Vec<Network> {
     }
 }
 
-impl WireValue<Vec<String>> for Vec<LocalPort> {
+impl ProtobufConvertible<Vec<String>> for Vec<LocalPort> {
     fn to_message(&self) -> Vec<String> {
         self.iter().map(ToString::to_string).collect()
     }
@@ -89,7 +89,7 @@ impl WireValue<Vec<String>> for Vec<LocalPort> {
     }
 }
 
-impl WireValue<Vec<String>> for Vec<Login> {
+impl ProtobufConvertible<Vec<String>> for Vec<Login> {
     fn to_message(&self) -> Vec<String> {
         self.iter().map(|login| login.expose_secret().to_owned()).collect()
     }
@@ -99,7 +99,7 @@ impl WireValue<Vec<String>> for Vec<Login> {
     }
 }
 
-impl WireValue<Option<String>> for Option<Password> {
+impl ProtobufConvertible<Option<String>> for Option<Password> {
     fn to_message(&self) -> Option<String> {
         self.as_ref().map(|password| password.expose_secret().to_owned())
     }
@@ -132,7 +132,7 @@ macro_rules! convert {
             fn try_from($of: &wire::$name) -> Result<Self, ConvertError> {
                 Ok(domain::$name {
                     $($take: $take_value,)*
-                    $($key: <$type as WireValue<_>>::from_message(
+                    $($key: <$type as ProtobufConvertible<_>>::from_message(
                         &$of.$key, stringify!($key), $crate::key_default!($type $(, $default)?),
                     )?,)*
                 })

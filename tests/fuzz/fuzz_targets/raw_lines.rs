@@ -76,23 +76,23 @@ fn read_line(line: &str) -> CheckResult {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     match words.as_slice() {
         ["acl", name, test @ ..] => {
-            require(name.starts_with("own-"), "the line uses a generated ACL").and(read_test(test))
+            require(name.starts_with("own-"), "the line uses a generated ACL").and(check_acl_test(test))
         }
         ["compression", "algo" | "type", ..] => Ok(()),
-        ["http-error", reply @ ..] => read_options(reply),
+        ["http-error", reply @ ..] => check_reply_or_redirect_options(reply),
         ["http-request" | "http-response" | "http-after-response", action @ ..] => match action {
             ["return" | "deny" | "tarpit" | "redirect" | "wait-for-body", rest @ ..]
-            | ["set-status", _, rest @ ..] => read_options(rest),
+            | ["set-status", _, rest @ ..] => check_reply_or_redirect_options(rest),
             ["set-header" | "add-header", name, value, rest @ ..] => {
-                read_header_name(name).and(read_format(value)).and(read_condition(rest))
+                read_header_name(name).and(check_log_format_string(value)).and(check_acl_condition(rest))
             }
-            ["del-header", name, rest @ ..] => read_header_name(name).and(read_condition(rest)),
+            ["del-header", name, rest @ ..] => read_header_name(name).and(check_acl_condition(rest)),
             ["set-method" | "set-path" | "set-pathq" | "set-query", value, rest @ ..] => {
-                read_format(value).and(read_condition(rest))
+                check_log_format_string(value).and(check_acl_condition(rest))
             }
-            ["set-timeout", _, value, rest @ ..] => read_expression(value).and(read_condition(rest)),
+            ["set-timeout", _, value, rest @ ..] => check_sample_expression(value).and(check_acl_condition(rest)),
             [action, value, rest @ ..] if action.starts_with("set-var(txn.own_") => {
-                read_expression(value).and(read_condition(rest))
+                check_sample_expression(value).and(check_acl_condition(rest))
             }
             _ => Err("the action is unknown or incomplete".to_owned()),
         },
@@ -102,19 +102,19 @@ fn read_line(line: &str) -> CheckResult {
 
 /// Checks the options of an HAProxy rule that returns a response or a redirect. Like HAProxy, it
 /// accepts any word as an option's value.
-fn read_options(words: &[&str]) -> CheckResult {
+fn check_reply_or_redirect_options(words: &[&str]) -> CheckResult {
     match words {
         ["file" | "lf-file" | "errorfile" | "errorfiles", ..] => Err("the line opens a file".to_owned()),
         ["hdr", name, value, rest @ ..] => {
-            read_header_name(name).and(read_format(value)).and(read_options(rest))
+            read_header_name(name).and(check_log_format_string(value)).and(check_reply_or_redirect_options(rest))
         }
         ["lf-string" | "location" | "prefix" | "scheme" | "set-cookie-fmt", value, rest @ ..] => {
-            read_format(value).and(read_options(rest))
+            check_log_format_string(value).and(check_reply_or_redirect_options(rest))
         }
         ["status" | "deny_status" | "content-type" | "string" | "code", _, rest @ ..]
         | ["set-cookie" | "clear-cookie" | "reason" | "time" | "at-least", _, rest @ ..]
-        | ["drop-query" | "keep-query" | "append-slash" | "ignore-empty", rest @ ..] => read_options(rest),
-        _ => read_condition(words),
+        | ["drop-query" | "keep-query" | "append-slash" | "ignore-empty", rest @ ..] => check_reply_or_redirect_options(rest),
+        _ => check_acl_condition(words),
     }
 }
 
@@ -123,7 +123,7 @@ fn read_header_name(name: &str) -> CheckResult {
     require(!framing.contains(&name.to_ascii_lowercase().as_str()), "the line changes a framing header")
 }
 
-fn read_condition(words: &[&str]) -> CheckResult {
+fn check_acl_condition(words: &[&str]) -> CheckResult {
     let mut rest = match words {
         [] => return Ok(()),
         ["if" | "unless", rest @ ..] => rest,
@@ -134,7 +134,7 @@ fn read_condition(words: &[&str]) -> CheckResult {
         match word.trim_start_matches('!') {
             "{" => {
                 let end = rest.iter().position(|word| *word == "}").ok_or("a brace is not closed")?;
-                read_test(&rest[..end])?;
+                check_acl_test(&rest[..end])?;
                 rest = &rest[end + 1..];
             }
             "or" => {}
@@ -149,13 +149,13 @@ fn read_condition(words: &[&str]) -> CheckResult {
     Ok(())
 }
 
-fn read_test(words: &[&str]) -> CheckResult {
+fn check_acl_test(words: &[&str]) -> CheckResult {
     let [expression, rest @ ..] = words else { return Err("an ACL test is empty".to_owned()) };
-    read_expression(expression)?;
+    check_sample_expression(expression)?;
     // The next words may be converters, which HAProxy appends to the sample expression, so check
     // them too.
     let converters = rest.iter().take_while(|word| word.starts_with(|c: char| c.is_ascii_lowercase()));
-    converters.copied().try_for_each(read_expression)?;
+    converters.copied().try_for_each(check_sample_expression)?;
     let mut flags = rest;
     loop {
         flags = match flags {
@@ -168,14 +168,14 @@ fn read_test(words: &[&str]) -> CheckResult {
     }
 }
 
-fn read_format(mut text: &str) -> CheckResult {
+fn check_log_format_string(mut text: &str) -> CheckResult {
     while let Some((_, after)) = text.split_once('%') {
         text = match after.strip_prefix('{') {
             Some(flags) => flags.split_once('}').map_or("", |(_, rest)| rest),
             None => after,
         };
         if let Some(expression) = text.strip_prefix('[') {
-            text = read_terms(expression)?;
+            text = consume_fetch_and_converters(expression)?;
         } else if after.starts_with('%') {
             text = &after[1..];
         }
@@ -183,12 +183,12 @@ fn read_format(mut text: &str) -> CheckResult {
     Ok(())
 }
 
-fn read_expression(text: &str) -> CheckResult {
-    read_terms(text).map(drop)
+fn check_sample_expression(text: &str) -> CheckResult {
+    consume_fetch_and_converters(text).map(drop)
 }
 
 /// Reads a fetch and its converters, and returns the text after them.
-fn read_terms(mut text: &str) -> Result<&str, String> {
+fn consume_fetch_and_converters(mut text: &str) -> Result<&str, String> {
     loop {
         let is_name = |c: char| c.is_ascii_alphanumeric() || "._+-".contains(c);
         let (name, mut rest) = text.split_at(text.find(|c| !is_name(c)).unwrap_or(text.len()));

@@ -17,7 +17,7 @@ const SERVICE_LIMIT: usize = 4;
 /// Maximum number of backends per service.
 const BACKEND_LIMIT: usize = 4;
 /// Maximum number of corrupted bytes per frame.
-const CORRUPTION_LIMIT: usize = 4;
+const MAX_CORRUPTED_BYTES_PER_FRAME: usize = 4;
 
 pub const SERVICE_MAC: Mac = [2, 0, 0, 0, 0, 0xaa];
 pub const INSIDE_MAC: Mac = [2, 0, 0, 0, 0, 0xbb];
@@ -333,7 +333,7 @@ impl FrameSpec {
             let [a, b] = tci.to_be_bytes();
             frame.splice(12..12, [0x81, 0x00, a, b]);
         }
-        for &(at, value) in self.corruptions.iter().take(CORRUPTION_LIMIT) {
+        for &(at, value) in self.corruptions.iter().take(MAX_CORRUPTED_BYTES_PER_FRAME) {
             if let Some(byte) = frame.get_mut(usize::from(at)) {
                 *byte = value;
             }
@@ -436,10 +436,10 @@ impl FramePayload {
 
 impl IpSpec {
     fn build_packet(&self) -> Vec<u8> {
-        self.build_packet_at_depth(0)
+        self.build_nested_packet(0)
     }
 
-    fn build_packet_at_depth(&self, depth: u8) -> Vec<u8> {
+    fn build_nested_packet(&self, depth: u8) -> Vec<u8> {
         let (src, dst) = (self.src.address(self.v6), self.dst.address(self.v6));
         let (src_port, dst_port) = (self.src_port.number(), self.dst_port.number());
         let ip = match (src, dst) {
@@ -470,7 +470,7 @@ impl IpSpec {
             TransportSpec::IcmpError { icmp_type, code, mtu, quoted_packet, max_quoted_len } => {
                 // Limit the nesting of errors that quote other errors.
                 let mut quote =
-                    if depth < 2 { quoted_packet.build_packet_at_depth(depth + 1) } else { Vec::new() };
+                    if depth < 2 { quoted_packet.build_nested_packet(depth + 1) } else { Vec::new() };
                 quote.truncate(usize::from(*max_quoted_len).max(28));
                 let [a, b] = mtu.to_be_bytes();
                 if self.v6 {

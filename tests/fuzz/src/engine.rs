@@ -46,7 +46,7 @@ pub enum Op {
 }
 
 /// Maximum number of operations per run. The limit keeps each run short.
-const OP_LIMIT: usize = 64;
+const MAX_OPERATIONS_PER_RUN: usize = 64;
 const FLOW_LIMIT: usize = 16;
 const START: BootTime = BootTime(1_000_000_000_000);
 
@@ -101,7 +101,7 @@ pub fn run(ops: Vec<Op>) {
         let until = START.plus(std::time::Duration::from_secs(30));
         harness.leases.set(group, Lease { epoch: 1, arp_reply_until: until, forward_until: until });
     }
-    for op in ops.into_iter().take(OP_LIMIT) {
+    for op in ops.into_iter().take(MAX_OPERATIONS_PER_RUN) {
         harness.apply(op);
     }
 }
@@ -185,14 +185,14 @@ impl Harness {
     fn process_and_check(&mut self, spec: &FrameSpec) {
         let (input, offload) = spec.build();
         let input_checksum_ok = sums::l4_checksum_ok(&input, &offload);
-        let before = self.counted_frames();
+        let before = self.total_drop_and_event_count();
         let mut bytes = input.clone();
         let mut frame = FrameMut { bytes: &mut bytes, offload };
         let verdict = self.engine.process_frame(&mut frame, spec.port(), self.now, &MockNeighbourTable);
         let offload = frame.offload;
         let describe = || format!("{} became {}: {verdict:?}", FrameSummary(&input), FrameSummary(&bytes));
         assert_eq!(bytes.len(), input.len(), "{}", describe());
-        assert_eq!(self.counted_frames(), before + 1, "{}", describe());
+        assert_eq!(self.total_drop_and_event_count(), before + 1, "{}", describe());
         assert!(self.engine.counters(self.now).flows <= FLOW_LIMIT as u64, "{}", describe());
         match verdict {
             Verdict::Forward { port, lease_condition }
@@ -251,7 +251,7 @@ impl Harness {
 
     /// Returns the number of frames that the engine has accounted for: the sum of its drop counters
     /// and its per-frame event counters.
-    fn counted_frames(&self) -> u64 {
+    fn total_drop_and_event_count(&self) -> u64 {
         let counters = self.engine.counters(self.now);
         let drops: u64 = counters.drops.iter().map(|(_, n)| n).sum();
         let events = counters

@@ -52,7 +52,7 @@ fn check_frame(data: &[u8]) {
     if let Ok(dissected) = dissected
         && let NetworkLayer::Ip(ip) = dissected.network_layer
     {
-        check_ip(data, &ip);
+        assert_ip_offsets_in_bounds(data, &ip);
     }
     let mut copy = data.to_vec();
     ethernet::write_header(&mut copy, MAC, MAC, ethernet::EtherType::ARP);
@@ -62,7 +62,7 @@ fn check_frame(data: &[u8]) {
     assert_eq!((frame.dst(), frame.src()), (MAC, MAC));
 }
 
-fn check_ip(frame: &[u8], ip: &IpInfo) {
+fn assert_ip_offsets_in_bounds(frame: &[u8], ip: &IpInfo) {
     assert!(ip.l3_offset < ip.l4_offset && ip.l4_offset <= ip.end_offset && ip.end_offset <= frame.len());
     assert_eq!(ip.src.is_ipv4(), ip.dst.is_ipv4());
     assert_eq!((ip.ipv4_addresses().is_some(), ip.ipv6_addresses().is_some()), (!ip.is_v6(), ip.is_v6()));

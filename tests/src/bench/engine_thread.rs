@@ -22,7 +22,7 @@ use crate::offline_data_path::{GROUP_ID, TestDataPath, healthy_backend};
 
 /// Name of this benchmark, and prefix of its result names.
 pub const METRIC_PREFIX: &str = "engine_thread";
-/// Name and unit of each value that [`measure_flow_rates_once`] returns.
+/// Name and unit of each value that [`measure_flow_rates_one_round`] returns.
 const RESULT_NAMES_AND_UNITS: [(&str, &str); 4] = [
     ("flow_events", "events/s"),
     ("sync_export", "flows/s"),
@@ -54,7 +54,7 @@ impl FlowOutbox for FlowUpdateQueue {
 /// # Errors
 /// Fails if the engine leaves some of the work undone.
 pub fn measure_engine_thread(runs: usize) -> Result<Vec<BenchResult>> {
-    let rounds = (0..runs).map(|_| measure_flow_rates_once()).collect::<Result<Vec<_>>>()?;
+    let rounds = (0..runs).map(|_| measure_flow_rates_one_round()).collect::<Result<Vec<_>>>()?;
     let lines = RESULT_NAMES_AND_UNITS.into_iter().enumerate().map(|(index, (name, unit))| {
         let values: Vec<f64> = rounds.iter().map(|round| round[index]).collect();
         BenchResult::new(format!("{METRIC_PREFIX}/{name}"), unit, &values, None)
@@ -62,7 +62,7 @@ pub fn measure_engine_thread(runs: usize) -> Result<Vec<BenchResult>> {
     Ok(lines.collect())
 }
 
-fn measure_flow_rates_once() -> Result<[f64; 4]> {
+fn measure_flow_rates_one_round() -> Result<[f64; 4]> {
     let mut owner = start_data_path();
     let (sender, queue) = sync_channel(2 * CONNECTION_COUNT as usize);
     owner.engine_mut().set_flow_outbox(Box::new(FlowUpdateQueue(sender)));

@@ -55,7 +55,7 @@ impl IdleCluster {
             ClusterConfigBuilder::default().with_group(standard::web_group(&lab)).with_service(service);
         let mut cluster = Cluster::new(lab, std::path::absolute(binary)?)?;
         cluster.start_all()?;
-        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
         cluster.apply_config("lb1", &document)?;
         cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
         let owner = cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT)?;

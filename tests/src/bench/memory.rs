@@ -23,7 +23,7 @@ pub const FLOOD_METRIC_PREFIX: &str = "syn_flood_memory";
 const FLOW_COUNT: u32 = 1_000_000;
 /// Number of flows to create before measuring the baseline memory usage, so that the baseline
 /// includes the initial tables and other fixed costs.
-const BASELINE_FLOWS: u32 = 1000;
+const FLOWS_BEFORE_BASELINE_MEASUREMENT: u32 = 1000;
 /// Number of SYNs in a flood, each from a different client. This is twice the flow table's
 /// capacity.
 const FLOOD_SYNS: u32 = 2 * DEFAULT_MAX_FLOWS as u32;
@@ -150,7 +150,7 @@ pub fn measure_case(name: &str) -> Result<f64> {
     let mut path = TestDataPath::new(case.ebpf_hook, case.forwarding_mode, DEFAULT_MAX_FLOWS);
     let mut backends: Vec<BackendPlan> = (1..=BACKEND_COUNT).map(healthy_backend).collect();
     path.install_plan(&backends);
-    for flow in 0..BASELINE_FLOWS {
+    for flow in 0..FLOWS_BEFORE_BASELINE_MEASUREMENT {
         path.connect(flow);
     }
     if case.workload == Workload::FlowsWithDrainingBackend {
@@ -159,7 +159,7 @@ pub fn measure_case(name: &str) -> Result<f64> {
     }
     let before = memory_used()?;
     if matches!(case.workload, Workload::UnansweredSynFlood | Workload::FloodWithSynAcks) {
-        for flow in BASELINE_FLOWS..BASELINE_FLOWS + FLOOD_SYNS {
+        for flow in FLOWS_BEFORE_BASELINE_MEASUREMENT..FLOWS_BEFORE_BASELINE_MEASUREMENT + FLOOD_SYNS {
             let there = path.send_client_segment(flow, SegmentFlags::Syn);
             if case.workload == Workload::FloodWithSynAcks
                 && let Some((_, there)) = there
@@ -168,11 +168,11 @@ pub fn measure_case(name: &str) -> Result<f64> {
             }
         }
         // The flood must not have evicted the established flows.
-        for flow in 0..BASELINE_FLOWS {
+        for flow in 0..FLOWS_BEFORE_BASELINE_MEASUREMENT {
             ensure!(path.send_next_segment(flow).is_some(), "the flood evicted the established flow {flow}");
         }
     } else {
-        for flow in BASELINE_FLOWS..BASELINE_FLOWS + FLOW_COUNT {
+        for flow in FLOWS_BEFORE_BASELINE_MEASUREMENT..FLOWS_BEFORE_BASELINE_MEASUREMENT + FLOW_COUNT {
             path.connect(flow);
         }
     }

@@ -111,7 +111,7 @@ impl BalancerHost {
 
     /// Returns the client's address for `nat-transparent`. The server routes replies to this
     /// address through this balancer.
-    fn transparent_client_address(&self) -> IpAddr {
+    fn client_address_for_transparent_nat(&self) -> IpAddr {
         ipv4_address(192, 0, 2, 40 + self.address_last_octet_offset)
     }
 }
@@ -310,7 +310,7 @@ fn network_paths() -> Vec<NetworkPath> {
                 &name("nat_transparent"),
                 &peers(KERNEL_FORWARDING_PATH),
                 "bi1",
-                balancer.transparent_client_address(),
+                balancer.client_address_for_transparent_nat(),
                 (vip, PORT_TRANSPARENT),
                 (INSIDE_BACKEND_ADDRESS, PORT_TRANSPARENT),
             ),
@@ -341,7 +341,7 @@ fn topology() -> Topology {
     };
     let clients: Vec<_> = [CLIENT_ADDRESS, ROUTED_CLIENT_ADDRESS, DNAT_CLIENT_ADDRESS]
         .into_iter()
-        .chain(BALANCER_HOSTS.iter().map(BalancerHost::transparent_client_address))
+        .chain(BALANCER_HOSTS.iter().map(BalancerHost::client_address_for_transparent_nat))
         .collect();
     let loopback: Vec<_> =
         BALANCER_HOSTS.iter().map(BalancerHost::vip).chain([BACKEND_LOOPBACK_ADDRESS]).collect();
@@ -349,8 +349,9 @@ fn topology() -> Topology {
         to_host(ROUTED_CLIENT_ADDRESS, ROUTER_ADDRESSES[1]),
         to_host(DNAT_CLIENT_ADDRESS, DNAT_HOST_ADDRESSES[1]),
     ];
-    return_routes
-        .extend(BALANCER_HOSTS.iter().map(|r| to_host(r.transparent_client_address(), r.inside_vip())));
+    return_routes.extend(
+        BALANCER_HOSTS.iter().map(|r| to_host(r.client_address_for_transparent_nat(), r.inside_vip())),
+    );
     let mut hosts = vec![
         host(
             "client",

@@ -20,7 +20,7 @@ use komainu_packet::hash;
 use komainu_packet::lane::kernel::abi::{self, Bench, FlowCell, Hop, LeaseCell, Plain};
 use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
 use komainu_packet::lane::kernel::flow_table::GrowthStatus;
-use komainu_packet::lane::kernel::maps::FlowLookup;
+use komainu_packet::lane::kernel::maps::FlowLookupMode;
 use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
 use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
@@ -32,7 +32,7 @@ use komainu_packet::tables::HASH_SEED;
 use komainu_packet::time::BootTime;
 
 use super::report::{BenchResult, median};
-use crate::offline_data_path::SingleNextHop;
+use crate::offline_data_path::FixedMacNextHopLookup;
 
 /// Prefix of this benchmark's result names.
 pub const METRIC_PREFIX: &str = "program_ns";
@@ -164,7 +164,7 @@ impl LoadedProgram {
         let mut engine = Engine::new(config, Arc::new(LeaseTable::new()));
         engine.install_plan(build_forwarding_plan(mode, v6, in_transition), BootTime(0))?;
         PlanWriter::new(Arc::clone(&maps))
-            .install(&PlanSnapshot::from_engine(&engine), &SingleNextHop([2, 0, 0, 1, 0, 1]))?;
+            .install(&PlanSnapshot::from_engine(&engine), &FixedMacNextHopLookup([2, 0, 0, 1, 0, 1]))?;
         Ok(LoadedProgram {
             ebpf_program: kernel,
             flow_events: events,
@@ -215,10 +215,10 @@ impl LoadedProgram {
             };
             maps.put_flow(&cell, None).context("failed to insert a flow into the eBPF flow table")?;
         }
-        maps.set_flow_lookup(
+        maps.set_service_flow_lookup_mode(
             number,
-            FlowLookup::Enabled {
-                all_flows_mirrored: true,
+            FlowLookupMode::Enabled {
+                all_flows_in_ebpf_table: true,
                 filter_id: (!all).then_some(TRACKED_FLOW_FILTER_INDEX),
             },
         );
@@ -280,7 +280,7 @@ impl LoadedProgram {
         while made < flows {
             // Each SYN comes from a different client that has no flow yet.
             let bench = Bench {
-                frame: new_flow_syn(self.is_ipv6),
+                frame: syn_from_new_client(self.is_ipv6),
                 ..client_tcp_traffic_params(self.is_ipv6, SYN, 1 << 31)
             };
             floor += time_program_and_check_action(
@@ -374,7 +374,7 @@ impl LoadedProgram {
                         (client_tcp_traffic_params(self.is_ipv6, *flags, flows), *expected)
                     })
                     .collect();
-                values.extend(self.time_packets_per_round(harness, &kinds, runs, packets)?);
+                values.extend(self.measure_ns_per_packet_interleaved(harness, &kinds, runs, packets)?);
             }
             for ((kind, ..), costs) in kinds.iter().zip(&values) {
                 let peer = (*kind == "new").then(|| (full("established"), values[0].as_slice()));
@@ -408,7 +408,7 @@ impl LoadedProgram {
     /// A round's result is the median of [`TIMED_BATCHES_PER_ROUND`] slices, in which all kinds alternate.
     /// Slow periods of the machine then affect all kinds equally, which makes their ratios
     /// meaningful.
-    pub(super) fn time_packets_per_round(
+    pub(super) fn measure_ns_per_packet_interleaved(
         &self,
         harness: &EbpfTestHarness,
         kinds: &[(Bench, u32)],
@@ -552,7 +552,7 @@ fn build_forwarding_plan(mode: Mode, v6: bool, in_transition: bool) -> Forwardin
 }
 
 /// Returns a SYN from the first client that has no pre-populated flow.
-fn new_flow_syn(v6: bool) -> [u8; 96] {
+fn syn_from_new_client(v6: bool) -> [u8; 96] {
     let mut frame = tcp_segment_of_first_flow(v6, SYN);
     // Use a client address that none of the flows inserted in advance has.
     frame[if v6 { 35 } else { 27 }] = 0x80;

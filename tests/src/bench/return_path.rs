@@ -16,7 +16,7 @@ const FLOW_COUNTS: [u32; 2] = [1, 10_000];
 ///
 /// # Errors
 /// Fails if the kernel rejects the eBPF program or the program does not forward the packets.
-pub fn measure_replies(runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
+pub fn measure_reply_packet_cost(runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
     let harness = EbpfTestHarness::load()?;
     let mut lines = Vec::new();
     for (mode, name) in [(Mode::NatTransparent, "nat_transparent"), (Mode::Nat, "nat")] {
@@ -24,7 +24,8 @@ pub fn measure_replies(runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
             let loaded = LoadedProgram::new(mode, v6, false)?;
             for flows in FLOW_COUNTS {
                 let answer = loaded.prepare_backend_reply_packets(flows)?;
-                let values = loaded.time_packets_per_round(&harness, &[(answer, XDP_TX)], runs, packets)?;
+                let values =
+                    loaded.measure_ns_per_packet_interleaved(&harness, &[(answer, XDP_TX)], runs, packets)?;
                 lines.push(BenchResult::new(
                     format!("{METRIC_PREFIX}/{name}_{family}/steady/answer/{flows}"),
                     "ns",

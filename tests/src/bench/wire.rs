@@ -75,7 +75,7 @@ const HAPROXY_OPTIONS: &str = "    option nolinger\n    retries 0\n    timeout c
 /// Interval for checking that frames are still circulating.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for establishing all connections.
-const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECTION_SETUP_PHASE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A value for the rate limit `new_flows_per_second` that is too high for any data path to reach.
 const UNLIMITED_NEW_FLOWS: u32 = 100_000_000;
 
@@ -189,7 +189,7 @@ impl Forwarder {
 
     /// Returns the forwarding implementations that are measured on one CPU and on two. The first is
     /// a baseline that shows how well the machine itself scales.
-    pub fn all_for_cpu_scaling(load: TrafficLoad) -> Vec<Forwarder> {
+    pub fn forwarders_for_cpu_scaling_benchmark(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
             TrafficLoad::EstablishedConnections(_) => vec![Forwarder::XdpReflector],
             TrafficLoad::NewConnections => vec![Forwarder::Nftables],
@@ -219,7 +219,7 @@ impl Forwarder {
     /// eBPF program at the same hook that only reflects frames. Komainu is also compared with the
     /// nftables flowtable and the corresponding IPVS mode. A data path with persistence is compared
     /// with the same data path without it.
-    pub fn compared_forwarders(self) -> Vec<Forwarder> {
+    pub fn baseline_forwarders(self) -> Vec<Forwarder> {
         let floor = match self {
             Forwarder::Komainu(DataPathKind::Xdp, _) => Some(Forwarder::XdpReflector),
             Forwarder::Komainu(..) | Forwarder::Nftables => Some(Forwarder::TcReflector),
@@ -277,7 +277,7 @@ impl Forwarder {
 }
 
 /// A benchmark setup with one data path between the simulated clients and servers.
-pub struct WireBench {
+pub struct XdpGeneratorBenchmark {
     _haproxy: Option<Process>,
     lab: Lab,
     ebpf_programs: Ebpf,
@@ -290,12 +290,12 @@ pub struct WireBench {
     connections_established: bool,
 }
 
-impl WireBench {
+impl XdpGeneratorBenchmark {
     /// Builds the setup.
     ///
     /// # Errors
     /// Fails if privileges or tools are missing, or the kernel rejects a request.
-    pub fn build(path: Forwarder, load: TrafficLoad, layout: CpuLayout) -> Result<WireBench> {
+    pub fn build(path: Forwarder, load: TrafficLoad, layout: CpuLayout) -> Result<XdpGeneratorBenchmark> {
         let lab = Lab::build(&topology()).context("failed to create the network namespaces")?;
         let (ends, balancer) = (lab.host("ends"), lab.host("lb"));
         if layout == CpuLayout::TwoCpus {
@@ -418,7 +418,7 @@ impl WireBench {
                 Some(start_komainu(&mut programs, DataPathKind::Tc, Mode::Nat, Some(persistence))?)
             }
         };
-        Ok(WireBench {
+        Ok(XdpGeneratorBenchmark {
             _haproxy: haproxy,
             lab,
             ebpf_programs: programs,
@@ -442,13 +442,13 @@ impl WireBench {
                 if !self.connections_established {
                     let all = u64::from(flows);
                     let (received, _) =
-                        self.circulate_frames_until(GeneratorMode::Handshakes, 1, |received, took| {
-                            received >= all || took > CONNECT_ALL_TIMEOUT
+                        self.run_traffic_generator_until(GeneratorMode::Handshakes, 1, |received, took| {
+                            received >= all || took > CONNECTION_SETUP_PHASE_TIMEOUT
                         })?;
                     if received < all {
                         bail!(
                             "only {received} of {flows} connections were established in \
-                             {CONNECT_ALL_TIMEOUT:?};{}",
+                             {CONNECTION_SETUP_PHASE_TIMEOUT:?};{}",
                             self.format_drop_counters()
                         );
                     }
@@ -459,7 +459,7 @@ impl WireBench {
             TrafficLoad::NewConnections => (GeneratorMode::Connections, 1),
         };
         let routed_before = self.flowtable_misses()?;
-        let (received, took) = self.circulate_frames_until(order, which, |_, took| took >= time)?;
+        let (received, took) = self.run_traffic_generator_until(order, which, |_, took| took >= time)?;
         if received == 0 {
             bail!("the data path forwarded nothing;{}", self.format_drop_counters());
         }
@@ -489,7 +489,7 @@ impl WireBench {
     /// Keeps frames looping between the XDP traffic generator and the data path until `done`
     /// returns true. `done` receives the increase of the generator's counter `which` and the
     /// elapsed time. Returns the final values of both.
-    fn circulate_frames_until(
+    fn run_traffic_generator_until(
         &mut self,
         order: GeneratorMode,
         which: u32,
@@ -563,7 +563,7 @@ impl WireBench {
     }
 }
 
-impl Drop for WireBench {
+impl Drop for XdpGeneratorBenchmark {
     fn drop(&mut self) {
         if let Some(lane) = &self.data_path {
             lane.stop();

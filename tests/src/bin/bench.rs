@@ -9,14 +9,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::find_test_binary;
+use komainu_lab::cluster::find_binary_under_test;
 use komainu_lab::{Host, Lab, StandardTopology};
 use komainu_packet::lane::DataPathKind;
 use komainu_packet::lane::af_packet::{AfPacketConfig, DEFAULT_RING_SLOTS};
 use komainu_tests::bench::measure::Metric;
 use komainu_tests::bench::paths::{BenchNetwork, large_forwarding_plan};
 use komainu_tests::bench::report::{self, BenchResult};
-use komainu_tests::bench::wire::{CpuLayout, Forwarder, TrafficLoad, WireBench};
+use komainu_tests::bench::wire::{CpuLayout, Forwarder, TrafficLoad, XdpGeneratorBenchmark};
 use komainu_tests::bench::{engine_thread, flood, idle, memory, program, return_path};
 use komainu_tests::data_path::{self, LeaseRenewer};
 
@@ -45,7 +45,7 @@ const SLOW_METRICS: [&str; 5] = [
 ];
 /// Number of services in the large forwarding plan, and number of backends per service.
 const LARGE_SERVICE_AND_BACKEND_COUNTS: (u16, u16) = (1000, 100);
-/// Result names of the measurements in [`measure_without_traffic`].
+/// Result names of the measurements in [`measure_idle_and_reconfiguration_cost`].
 const FORWARDING_PLAN_UPDATE_METRIC: &str = "plan_change";
 const IDLE_CPU_METRIC: &str = "cpu_at_rest";
 /// The benchmarks that use the XDP traffic generator. Each entry has the result name, the kind of
@@ -59,7 +59,7 @@ const XDP_GENERATOR_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 4] = [
 ];
 /// The benchmarks that compare two CPUs with one. Each has the same fields as in
 /// [`XDP_GENERATOR_BENCHMARKS`].
-const SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
+const CPU_SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
     ("scaling_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
     ("scaling_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
 ];
@@ -133,7 +133,7 @@ fn run_selected_benchmarks(options: &Options) -> Result<()> {
         let flows = if options.run_count < 5 { &program::FLOW_COUNTS[..2] } else { &program::FLOW_COUNTS };
         let packets = program::packet_count_for_duration(options.round_duration / 4);
         lines = program::measure_all_modes(flows, options.run_count, packets)?;
-        lines.extend(return_path::measure_replies(options.run_count, packets)?);
+        lines.extend(return_path::measure_reply_packet_cost(options.run_count, packets)?);
     }
     if options.is_metric_selected(flood::METRIC_PREFIX) {
         print_progress("measuring the effect of a SYN flood");
@@ -154,11 +154,11 @@ fn run_selected_benchmarks(options: &Options) -> Result<()> {
         || options.is_metric_selected(IDLE_CPU_METRIC)
     {
         print_progress("measuring forwarding plan changes and idle CPU time");
-        lines.extend(measure_without_traffic(options)?);
+        lines.extend(measure_idle_and_reconfiguration_cost(options)?);
     }
     if options.is_metric_selected(idle::METRIC_PREFIX) {
         print_progress("measuring the CPU time and memory of idle daemons");
-        let (binary, baseline) = (find_test_binary()?, options.baseline_binary.as_deref());
+        let (binary, baseline) = (find_binary_under_test()?, options.baseline_binary.as_deref());
         lines.extend(idle::measure_idle_daemons(&binary, baseline, options.run_count, IDLE_DURATION)?);
     }
     if options.is_metric_selected(engine_thread::METRIC_PREFIX) {
@@ -185,10 +185,10 @@ fn run_selected_benchmarks(options: &Options) -> Result<()> {
             lines.extend(measure_with_xdp_generator(options, metric, load, unit, one)?);
         }
     }
-    for (metric, load, unit, one) in SCALING_BENCHMARKS {
+    for (metric, load, unit, one) in CPU_SCALING_BENCHMARKS {
         if options.is_metric_selected(metric) {
             print_progress(metric);
-            lines.extend(measure_scaling(options, metric, load, unit, one)?);
+            lines.extend(measure_cpu_scaling(options, metric, load, unit, one)?);
         }
     }
     print!("{}", report::markdown_table(&lines));
@@ -246,7 +246,7 @@ fn measure_end_to_end(stage: &BenchNetwork, options: &Options) -> Result<Vec<Ben
 
 /// Measures each data path without traffic: its idle CPU time, and the time to apply a forwarding
 /// plan that changes many services.
-fn measure_without_traffic(options: &Options) -> Result<Vec<BenchResult>> {
+fn measure_idle_and_reconfiguration_cost(options: &Options) -> Result<Vec<BenchResult>> {
     let (services, backends) = LARGE_SERVICE_AND_BACKEND_COUNTS;
     let (mut rest, mut changes) = (Vec::new(), Vec::new());
     for kind in [DataPathKind::AfPacket, DataPathKind::Tc, DataPathKind::Xdp] {
@@ -311,7 +311,8 @@ fn measure_with_xdp_generator(
             println!("skipping {name}, which \"make vm-bench\" can measure: {reason}");
             continue;
         }
-        let wire = WireBench::build(path, load, CpuLayout::ForwardOnCpuZero).with_context(|| name.clone())?;
+        let wire = XdpGeneratorBenchmark::build(path, load, CpuLayout::ForwardOnCpuZero)
+            .with_context(|| name.clone())?;
         paths.push(path);
         wires.push((name, wire));
     }
@@ -320,7 +321,7 @@ fn measure_with_xdp_generator(
         |name: &str| paths.iter().zip(&rates).find(|(path, _)| path.name() == name).map(|(_, values)| values);
     let mut lines = Vec::new();
     for (path, ours) in paths.iter().zip(&rates) {
-        let mut peers: Vec<_> = path.compared_forwarders().into_iter().map(Forwarder::name).collect();
+        let mut peers: Vec<_> = path.baseline_forwarders().into_iter().map(Forwarder::name).collect();
         peers.retain(|peer| values(peer).is_some());
         if peers.is_empty() {
             lines.push(BenchResult::new(full(&path.name()), unit, ours, None));
@@ -334,7 +335,7 @@ fn measure_with_xdp_generator(
 }
 
 /// Measures each data path on one CPU and on two.
-fn measure_scaling(
+fn measure_cpu_scaling(
     options: &Options,
     metric: &str,
     load: TrafficLoad,
@@ -347,12 +348,15 @@ fn measure_scaling(
         return Ok(lines);
     }
     let wanted = |path: &Forwarder| options.is_path_selected(metric, &path.name());
-    for path in Forwarder::all_for_cpu_scaling(load).into_iter().filter(wanted) {
+    for path in Forwarder::forwarders_for_cpu_scaling_benchmark(load).into_iter().filter(wanted) {
         let prefix = format!("{metric}/{}", path.name());
         let (single, double) = (format!("{prefix}/one_cpu"), format!("{prefix}/two_cpus"));
         let mut wires = Vec::new();
         for (name, layout) in [(&single, CpuLayout::OneCpu), (&double, CpuLayout::TwoCpus)] {
-            wires.push((name.clone(), WireBench::build(path, load, layout).with_context(|| name.clone())?));
+            wires.push((
+                name.clone(),
+                XdpGeneratorBenchmark::build(path, load, layout).with_context(|| name.clone())?,
+            ));
         }
         let rates = measure_setups_alternately(options, &prefix, load, one, &mut wires)?;
         lines.push(BenchResult::new(single.clone(), unit, &rates[0], None));
@@ -368,7 +372,7 @@ fn measure_setups_alternately(
     metric: &str,
     load: TrafficLoad,
     one: f64,
-    wires: &mut [(String, WireBench)],
+    wires: &mut [(String, XdpGeneratorBenchmark)],
 ) -> Result<Vec<Vec<f64>>> {
     // Use many short rounds. Background load changes within seconds, and short rounds spread it
     // evenly over all paths.

@@ -7,12 +7,12 @@ use std::process::{Command, ExitCode};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::find_test_binary;
+use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::bench::report::describe_machine;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::komainu::{ClusterSetup, KomainuCluster};
 use komainu_tests::chaos::preload::PreloadLibrary;
-use komainu_tests::chaos::report::{self, CaseResult, TestSubject};
+use komainu_tests::chaos::report::{self, BalancerSetupUnderTest, CaseResult};
 use komainu_tests::chaos::results_page::render_page;
 use komainu_tests::chaos::{ChaosCase, ClusterType, LongLivedClients, ProductUnderTest, RoundResult};
 use nix::mount::{MsFlags, mount};
@@ -50,7 +50,7 @@ struct Options {
     client_connection_count: usize,
     extra_node_config: String,
     check_outage_limits: bool,
-    only_missing_results: bool,
+    skip_cases_with_saved_results: bool,
     discard_old_results: bool,
     write_markdown_page: bool,
 }
@@ -67,7 +67,7 @@ struct ClusterUnderLoad {
 /// The special features that a chaos case needs in its test network (lab).
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LabRequirements {
-    needs_small_disks: bool,
+    needs_size_limited_disks: bool,
     ld_preload_library: Option<PreloadLibrary>,
 }
 
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
 fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
     // Locate the Komainu binary before entering a new mount namespace. The search starts from this
     // executable's path, which is valid only in the original namespace.
-    let binary = if options.data_paths.is_empty() { PathBuf::new() } else { find_test_binary()? };
+    let binary = if options.data_paths.is_empty() { PathBuf::new() } else { find_binary_under_test()? };
     // Use a private mount namespace, so that all mounts disappear with the process, even after a
     // crash.
     unshare(CloneFlags::CLONE_NEWNS).context("failed to create a mount namespace: run this as root")?;
@@ -115,7 +115,7 @@ fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
                 .map_or_else(|| case.applies_to_keepalived(), |shape| case.applies_to_cluster(shape));
             let has_result =
                 || entries.iter().any(|e| e.matches(*case, &subject) && e.rounds >= options.rounds_per_case);
-            if !suits || options.only_missing_results && has_result() {
+            if !suits || options.skip_cases_with_saved_results && has_result() {
                 continue;
             }
             let begun = Instant::now();
@@ -150,12 +150,15 @@ fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
 }
 
 /// Returns every Komainu and keepalived configuration on which the cases run.
-fn balancer_setups_to_test(options: &Options, binary: &Path) -> Vec<(TestSubject, Option<AdvertInterval>)> {
+fn balancer_setups_to_test(
+    options: &Options,
+    binary: &Path,
+) -> Vec<(BalancerSetupUnderTest, Option<AdvertInterval>)> {
     let commit = current_commit();
     let mut subjects = Vec::new();
     for shape in &options.cluster_types {
         for lane in &options.data_paths {
-            let subject = TestSubject {
+            let subject = BalancerSetupUnderTest {
                 name: lane.clone(),
                 cluster_type: Some(*shape),
                 timing_profile: options.timing_profile.clone(),
@@ -167,7 +170,7 @@ fn balancer_setups_to_test(options: &Options, binary: &Path) -> Vec<(TestSubject
         }
     }
     for advert in &options.keepalived_intervals {
-        let subject = TestSubject {
+        let subject = BalancerSetupUnderTest {
             name: advert.label(),
             cluster_type: None,
             timing_profile: String::new(),
@@ -183,7 +186,7 @@ fn balancer_setups_to_test(options: &Options, binary: &Path) -> Vec<(TestSubject
 /// Runs one chaos case on one Komainu or keepalived configuration.
 struct CaseRunner<'a> {
     case: ChaosCase,
-    setup_under_test: &'a TestSubject,
+    setup_under_test: &'a BalancerSetupUnderTest,
     advert_interval: Option<AdvertInterval>,
     binary: &'a Path,
     options: &'a Options,
@@ -205,7 +208,7 @@ impl CaseRunner<'_> {
             _ => None,
         };
         let needs = LabRequirements {
-            needs_small_disks: case == ChaosCase::DiskFull && self.advert_interval.is_none(),
+            needs_size_limited_disks: case == ChaosCase::DiskFull && self.advert_interval.is_none(),
             ld_preload_library: preload.filter(|_| self.advert_interval.is_none()),
         };
         *bench = bench.take().filter(|s| s.requirements == needs);
@@ -285,7 +288,7 @@ impl CaseRunner<'_> {
                     forwarding_modes: self.options.forwarding_modes.clone(),
                     health_checks_enabled: true,
                     extra_node_config: format!("{profile}{}", self.options.extra_node_config),
-                    small_disks: needs.needs_small_disks,
+                    small_disks: needs.needs_size_limited_disks,
                     preload_library: needs.ld_preload_library,
                 })?)
             }
@@ -333,7 +336,7 @@ fn parse_options() -> Result<Option<Options>> {
         client_connection_count: 1000,
         extra_node_config: String::new(),
         check_outage_limits: true,
-        only_missing_results: false,
+        skip_cases_with_saved_results: false,
         discard_old_results: false,
         write_markdown_page: false,
     };
@@ -401,7 +404,7 @@ fn parse_options() -> Result<Option<Options>> {
             }
             "--node-extra" => options.extra_node_config = fs::read_to_string(value()?)?,
             "--no-timing" => options.check_outage_limits = false,
-            "--missing" => options.only_missing_results = true,
+            "--missing" => options.skip_cases_with_saved_results = true,
             "--fresh" => options.discard_old_results = true,
             "--docs" => options.write_markdown_page = true,
             "--list" => {

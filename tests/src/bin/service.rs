@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::find_test_binary;
+use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::service::{
     CASES, CaseCounts, DEBIAN_RELEASES, DebianRelease, ServiceTestCase, enter_private_mount_namespace,
     package, run_cases,
@@ -65,7 +65,7 @@ fn run_selected_cases() -> Result<Option<CaseCounts>> {
     }
     // Find the binary before changing the mount namespace. If this executable is on a separate file
     // system, its path would afterwards be truncated at the mount point.
-    let binary = find_test_binary()?;
+    let binary = find_binary_under_test()?;
     enter_private_mount_namespace().context("failed to create a mount namespace: run this as root")?;
     komainu_lab::clean_up_on_signals();
     let package = package::build_package(&binary)?;

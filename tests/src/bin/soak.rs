@@ -4,7 +4,7 @@ use std::fs;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::find_test_binary;
+use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::chaos::ClusterType;
 use komainu_tests::chaos::komainu::ClusterSetup;
 use komainu_tests::soak::{IntervalResult, SoakTest};
@@ -86,7 +86,7 @@ fn print_interval_result(number: u32, lap: &IntervalResult) {
 fn parse_options() -> Result<Option<SoakTest>> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let setup = ClusterSetup {
-        binary: find_test_binary()?,
+        binary: find_binary_under_test()?,
         cluster_type: ClusterType::PairWithWitness,
         data_path: "auto".to_owned(),
         forwarding_modes: vec!["nat".to_owned(), "dsr".to_owned()],

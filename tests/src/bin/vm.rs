@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::find_test_binary;
+use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::vm::case::VmCase;
 use komainu_tests::vm::cluster::{DEFAULT_LEASE, VmCluster, VmClusterSetup};
 use komainu_tests::vm::kernel::Kernel;
@@ -89,7 +89,7 @@ fn run_vm_tests(options: &Options) -> Result<bool> {
     }
     let binary = match &options.komainu_binary {
         Some(binary) => binary.clone(),
-        None => find_test_binary()?,
+        None => find_binary_under_test()?,
     };
     let lease_ms = options.lease_ms.unwrap_or(match accelerator {
         Accelerator::Kvm => DEFAULT_LEASE.as_millis() as u64,
@@ -130,9 +130,9 @@ fn run_vm_tests(options: &Options) -> Result<bool> {
             let mut cluster = VmCluster::start(&setup)
                 .with_context(|| format!("failed to start the cluster with data path {lane}"))?;
             if let Some(time) = options.throughput_test_duration {
-                for (round, (mode, at)) in (1..=options.rounds_per_case)
-                    .flat_map(|round| cluster.echo_targets().into_iter().map(move |target| (round, target)))
-                {
+                for (round, (mode, at)) in (1..=options.rounds_per_case).flat_map(|round| {
+                    cluster.echo_service_addresses_by_mode().into_iter().map(move |target| (round, target))
+                }) {
                     let client = cluster.lab().host("client");
                     let (datagrams, bulk) = (
                         speed::measure_datagram_rate(client, at, time)?,
@@ -160,7 +160,7 @@ fn run_vm_tests(options: &Options) -> Result<bool> {
             }
             let prefix =
                 if *build == BinaryVersion::Baseline { format!("before-{lane}") } else { lane.clone() };
-            cluster.save_consoles(directory, &prefix)?;
+            cluster.save_vm_console_logs(directory, &prefix)?;
         }
     }
     if options.throughput_test_duration.is_some() {

@@ -39,12 +39,12 @@ const MEMORY_HOG_RESTART_DELAY: Duration = Duration::from_millis(100);
 /// How long disks are full or slow.
 const DISK_FAULT_DURATION: Duration = Duration::from_secs(2);
 /// How far the wall clock is set back, and for how long.
-const CLOCK_SETBACK: Duration = Duration::from_secs(3600);
+const WALL_CLOCK_BACKWARD_STEP: Duration = Duration::from_secs(3600);
 const WRONG_CLOCK_DURATION: Duration = Duration::from_secs(2);
 /// Extra delay of each fsync when one disk is slow.
 const FSYNC_DELAY_MS: u32 = 300;
 /// Extra delay of each fsync when all disks are slow.
-const ALL_DISKS_FSYNC_DELAY_MS: u32 = 700;
+const ALL_NODES_FSYNC_DELAY_MS: u32 = 700;
 /// Number of link flaps, and how long the link is down and up in each.
 const LINK_FLAP_COUNT: u32 = 6;
 const FLAP_DOWN_TIME: Duration = Duration::from_millis(150);
@@ -56,7 +56,7 @@ const EXTRA_SERVICE_PORT: u16 = 8100;
 const MAX_KILL_DELAY_MS: u64 = 60;
 
 /// The state of one round of a case.
-pub struct CaseRun<'a> {
+pub struct ChaosCaseRound<'a> {
     /// The product under test.
     pub product_under_test: &'a mut dyn ProductUnderTest,
     /// The owner before the fault.
@@ -69,7 +69,7 @@ pub struct CaseRun<'a> {
     pub udp_stream: &'a UdpStream,
     /// The pools of long-lived TCP connections, one per forwarding mode.
     pub connection_pools: Vec<&'a ConnectionPool>,
-    /// The time at which the fault was injected. Set by [`CaseRun::run`].
+    /// The time at which the fault was injected. Set by [`ChaosCaseRound::run`].
     pub injected_at: Instant,
     /// The time at which the repair of a network fault started.
     pub repair_started_at: Option<Instant>,
@@ -81,7 +81,7 @@ pub struct CaseRun<'a> {
     pub non_fatal_observations: Vec<String>,
 }
 
-impl CaseRun<'_> {
+impl ChaosCaseRound<'_> {
     /// Runs `case`: injects the fault, waits, and repairs it.
     ///
     /// # Errors
@@ -123,7 +123,7 @@ impl CaseRun<'_> {
             ChaosCase::RollingRestart => self.rolling_restart(),
             ChaosCase::Upgrade => self.upgrade(),
             ChaosCase::Switchover => self.switchover(),
-            ChaosCase::KillLeaderInApply => self.kill_leader_in_apply(),
+            ChaosCase::KillLeaderInApply => self.kill_leader_during_config_apply(),
             ChaosCase::DiskFull => self.inject_disk_full(&owner),
             ChaosCase::SlowDisk => self.inject_slow_disk(&owner),
             ChaosCase::PowerOffSlowDisks => self.power_off_with_slow_disks(&owner),
@@ -135,7 +135,7 @@ impl CaseRun<'_> {
 
     /// Returns the node to send CLI commands to: the witness if there is one, otherwise the
     /// balancer that was the standby before the fault.
-    fn cli_node(&self) -> String {
+    fn node_for_cli_commands(&self) -> String {
         let witness = self.product_under_test.nodes().into_iter().find(|n| n == "wit");
         witness.unwrap_or_else(|| self.other_balancer.clone())
     }
@@ -172,17 +172,17 @@ impl CaseRun<'_> {
     /// Drains one backend of each service, adds another, and then kills `node`. Half of the
     /// connections are opened before the change and half after it.
     fn kill_after_backend_change(&mut self, node: &str) -> Result<()> {
-        let cli_node = self.cli_node();
+        let node_for_cli_commands = self.node_for_cli_commands();
         let spares = self.product_under_test.spare_backends();
         let cluster = komainu_cluster(self.product_under_test)?;
         let drained: Vec<String> = cluster
-            .status(&cli_node)?
+            .status(&node_for_cli_commands)?
             .services
             .iter()
             .filter_map(|s| Some(format!("{}/{}", s.name, s.backends.first()?.name)))
             .collect();
         if let Some(before) = cluster
-            .status(&cli_node)?
+            .status(&node_for_cli_commands)?
             .services
             .iter()
             .flat_map(|s| &s.backends)
@@ -191,17 +191,18 @@ impl CaseRun<'_> {
             bail!("backend {} is already {} before the drain", before.name, before.admin);
         }
         for backend in &drained {
-            cluster.cli_expect_success(&cli_node, &["backend", "drain", backend])?;
+            cluster.cli_expect_success(&node_for_cli_commands, &["backend", "drain", backend])?;
         }
         for (backend, at) in &spares {
-            cluster.cli_expect_success(&cli_node, &["backend", "add", backend, &at.to_string()])?;
+            cluster
+                .cli_expect_success(&node_for_cli_commands, &["backend", "add", backend, &at.to_string()])?;
         }
         cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
         cluster.wait_for_status(
             node,
             "the backend change to take effect",
             CLUSTER_STATE_WAIT_TIMEOUT,
-            |s| !s.has_no_transitions(),
+            |s| !s.all_weight_transitions_finished(),
         )?;
         self.replace_half_of_the_connections()?;
         self.kill_and_restart(node)
@@ -224,7 +225,7 @@ impl CaseRun<'_> {
             .map(|name| cluster.data_dir_path(name).join(FSYNC_DELAY_FILE))
             .collect();
         for file in &files {
-            fs::write(file, ALL_DISKS_FSYNC_DELAY_MS.to_string())?;
+            fs::write(file, ALL_NODES_FSYNC_DELAY_MS.to_string())?;
         }
         let result = self.power_off(node);
         for file in &files {
@@ -234,7 +235,7 @@ impl CaseRun<'_> {
     }
 
     fn power_off(&mut self, node: &str) -> Result<()> {
-        let segments = node_segments(self.product_under_test, node);
+        let segments = network_segments_of_node(self.product_under_test, node);
         // Pause the process first, so that it cannot notice the lost links and step down cleanly.
         self.injected_at = Instant::now();
         self.product_under_test.pause(node);
@@ -259,7 +260,7 @@ impl CaseRun<'_> {
     }
 
     fn unplug_cables(&mut self, node: &str, segments: &[&str]) -> Result<()> {
-        let on = node_segments(self.product_under_test, node);
+        let on = network_segments_of_node(self.product_under_test, node);
         let segments: Vec<&str> = segments.iter().copied().filter(|s| on.iter().any(|o| o == s)).collect();
         self.injected_at = Instant::now();
         for segment in &segments {
@@ -287,9 +288,9 @@ impl CaseRun<'_> {
     fn partition_node(&mut self, node: &str, inbound: bool, outbound: bool) -> Result<()> {
         let lab = self.product_under_test.lab();
         let mut links = Vec::new();
-        for segment in node_segments(self.product_under_test, node) {
+        for segment in network_segments_of_node(self.product_under_test, node) {
             for other in self.product_under_test.nodes().iter().filter(|n| *n != node) {
-                if node_segments(self.product_under_test, other).contains(&segment) {
+                if network_segments_of_node(self.product_under_test, other).contains(&segment) {
                     links.push((other.clone(), segment.clone()));
                 }
             }
@@ -414,9 +415,9 @@ impl CaseRun<'_> {
 
     fn switchover(&mut self) -> Result<()> {
         self.injected_at = Instant::now();
-        let cli_node = self.cli_node();
+        let node_for_cli_commands = self.node_for_cli_commands();
         komainu_cluster(self.product_under_test)?
-            .cli_expect_success(&cli_node, &["switchover", GROUP_NAME])?;
+            .cli_expect_success(&node_for_cli_commands, &["switchover", GROUP_NAME])?;
         self.wait_for_takeover()?;
         // Wait longer than the one-second grace period in which the old owner keeps forwarding
         // after a switchover.
@@ -446,7 +447,7 @@ impl CaseRun<'_> {
         self.kill_and_restart(&leader)
     }
 
-    fn kill_leader_in_apply(&mut self) -> Result<()> {
+    fn kill_leader_during_config_apply(&mut self) -> Result<()> {
         // Make the configuration differ in every round: give the extra test service a new port, or
         // omit it in every third round.
         let port = (!self.round_number.is_multiple_of(3))
@@ -477,7 +478,7 @@ impl CaseRun<'_> {
         self.product_under_test.start_node(&leader)?;
         self.product_under_test.wait_until_healthy()?;
         let cluster = komainu_cluster(self.product_under_test)?;
-        let documents = wait_for_same_config(cluster)?;
+        let documents = wait_for_config_convergence(cluster)?;
         let has = |p: u16| documents.contains(&format!("port = {p}"));
         let in_force = port.map_or_else(|| !documents.contains("\"extra\""), has);
         let after = cluster.status("wit")?.cluster.revision;
@@ -506,7 +507,7 @@ impl CaseRun<'_> {
         self.product_under_test.kill(node);
         self.product_under_test.start_node(node)?;
         self.product_under_test.wait_until_healthy()?;
-        wait_for_same_config(komainu_cluster(self.product_under_test)?).map(drop)
+        wait_for_config_convergence(komainu_cluster(self.product_under_test)?).map(drop)
     }
 
     fn inject_slow_disk(&mut self, node: &str) -> Result<()> {
@@ -524,7 +525,7 @@ impl CaseRun<'_> {
         let clock = WallClockControl::open(cluster.lab.dir())?;
         let pid = cluster.node_process(node).pid();
         self.injected_at = Instant::now();
-        clock.set_back(pid, CLOCK_SETBACK)?;
+        clock.set_back(pid, WALL_CLOCK_BACKWARD_STEP)?;
         let changed = self.apply_config_change();
         let result = changed.and_then(|()| self.wait_with_fault_active(WRONG_CLOCK_DURATION));
         let asked = clock.restore()?;
@@ -536,7 +537,7 @@ impl CaseRun<'_> {
         // Keep observing the cluster, because correcting the wall clock makes the time jump a
         // second time.
         self.wait_with_fault_active(WRONG_CLOCK_DURATION * 2)?;
-        wait_for_same_config(komainu_cluster(self.product_under_test)?).map(drop)
+        wait_for_config_convergence(komainu_cluster(self.product_under_test)?).map(drop)
     }
 
     /// Applies a changed configuration through the witness.
@@ -570,7 +571,7 @@ fn komainu_cluster(product: &mut dyn ProductUnderTest) -> Result<&mut Cluster> {
     product.cluster().context("this case is for Komainu only")
 }
 
-fn node_segments(product: &dyn ProductUnderTest, node: &str) -> Vec<String> {
+fn network_segments_of_node(product: &dyn ProductUnderTest, node: &str) -> Vec<String> {
     product.lab().host(node).interfaces().iter().map(|l| l.segment.clone()).collect()
 }
 
@@ -585,7 +586,7 @@ fn leader_name(cluster: &Cluster) -> Result<String> {
 }
 
 /// Waits until all nodes have the same configuration, and returns it.
-fn wait_for_same_config(cluster: &Cluster) -> Result<String> {
+fn wait_for_config_convergence(cluster: &Cluster) -> Result<String> {
     Ok(wait_for("every node to have the same configuration", RECOVERY_TIMEOUT, || {
         let mut all = Vec::new();
         for name in cluster.running_nodes() {

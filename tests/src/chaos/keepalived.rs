@@ -24,7 +24,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::komainu::{NAT_PORT, cap_tcp_retransmission_timeout};
-use super::product::{ProductUnderTest, ServiceTarget};
+use super::product::{ProductUnderTest, ServiceModeAndAddress};
 use crate::VIP_PROBE_INTERVAL;
 
 /// The two nodes and their VRRP priorities.
@@ -267,8 +267,8 @@ impl ProductUnderTest for KeepalivedPair {
         vip_and_snat_addresses().to_vec()
     }
 
-    fn service_targets(&self) -> Vec<ServiceTarget> {
-        vec![ServiceTarget {
+    fn service_targets(&self) -> Vec<ServiceModeAndAddress> {
+        vec![ServiceModeAndAddress {
             forwarding_mode: "nat".to_owned(),
             address: (vip_and_snat_addresses()[0], NAT_PORT).into(),
         }]
@@ -285,7 +285,7 @@ impl ProductUnderTest for KeepalivedPair {
         let watch = VipMonitor::start(&self.lab, &[vip], VIP_PROBE_INTERVAL)?;
         let mut since = Instant::now();
         let owner = wait_for("exactly one VRRP master", CLUSTER_STATE_WAIT_TIMEOUT, || {
-            let seen = watch.claimants_since(vip, since);
+            let seen = watch.hosts_claiming_vip_since(vip, since);
             if since.elapsed() < window {
                 return Err(format!("{seen:?} answered for the VIP so far"));
             }

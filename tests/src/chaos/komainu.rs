@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 
 use super::cluster_type::ClusterType;
 use super::preload::{CLOCK_FILE_ENV_VAR, PreloadLibrary, WallClockControl};
-use super::product::{ProductUnderTest, ServiceTarget};
+use super::product::{ProductUnderTest, ServiceModeAndAddress};
 use crate::GROUP_NAME;
 
 /// Port of the `nat` service. The `nat-transparent` service uses the next port.
@@ -26,7 +26,7 @@ pub(crate) const HEALTH_CHECK_TOML: &str = "type = \"http\"\npath = \"/healthz\"
 /// TCP idle timeout, which also determines how long the Maglev table transition after a backend
 /// change lasts. It is short so that rounds do not wait long, but longer than any pause on the
 /// measured connections.
-const TCP_IDLE_SETTING: &str = "tcp_idle_ms = 8000";
+const TCP_IDLE_TIMEOUT_CONFIG_LINE: &str = "tcp_idle_ms = 8000";
 /// Timeout for the transition from the old Maglev table to the new one after a backend change. The
 /// test measures connections only after the transition, because the standby may lack some flows
 /// until then.
@@ -117,7 +117,7 @@ impl KomainuCluster {
             }
         }
         cluster.start_all()?;
-        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
         let (shape, modes, checks) =
             (setup.cluster_type, setup.forwarding_modes.clone(), setup.health_checks_enabled);
         let mut komainu = KomainuCluster {
@@ -159,13 +159,13 @@ pub(crate) fn config_for_modes(
     let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
     let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for mode in modes {
-        let mode = static_mode_name(mode);
+        let mode = forwarding_mode_as_static_str(mode);
         for protocol in ["tcp", "udp"] {
             let name = format!("{mode}-{protocol}");
             let mut service =
                 standard::standard_service(lab, &name, vip, port_for_mode(mode), protocol, mode, ECHO_PORT);
             health.clone_into(&mut service.health_toml);
-            TCP_IDLE_SETTING.clone_into(&mut service.extra_toml);
+            TCP_IDLE_TIMEOUT_CONFIG_LINE.clone_into(&mut service.extra_toml);
             document = document.with_service(service);
         }
     }
@@ -183,7 +183,7 @@ fn is_spare_backend(name: &str) -> bool {
     name.ends_with(&(BACKENDS_PER_SERVICE + 1).to_string())
 }
 
-fn static_mode_name(mode: &str) -> &'static str {
+fn forwarding_mode_as_static_str(mode: &str) -> &'static str {
     match mode {
         "dsr" => "dsr",
         "nat-transparent" => "nat-transparent",
@@ -231,17 +231,20 @@ impl ProductUnderTest for KomainuCluster {
         all
     }
 
-    fn service_targets(&self) -> Vec<ServiceTarget> {
+    fn service_targets(&self) -> Vec<ServiceModeAndAddress> {
         let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
         self.forwarding_modes
             .iter()
-            .map(|m| ServiceTarget { forwarding_mode: m.clone(), address: (vip, port_for_mode(m)).into() })
+            .map(|m| ServiceModeAndAddress {
+                forwarding_mode: m.clone(),
+                address: (vip, port_for_mode(m)).into(),
+            })
             .collect()
     }
 
     fn wait_until_healthy(&mut self) -> Result<String> {
         self.cluster.start_all()?;
-        self.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        self.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
         let owner = self.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT)?;
         self.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
         // Wait briefly for the standby to receive the owner's flows, and ignore a timeout. If a
@@ -259,7 +262,7 @@ impl ProductUnderTest for KomainuCluster {
             owner,
             "all services to leave the transition",
             MAGLEV_TRANSITION_TIMEOUT,
-            Status::has_no_transitions,
+            Status::all_weight_transitions_finished,
         );
     }
 
@@ -268,7 +271,7 @@ impl ProductUnderTest for KomainuCluster {
     }
 
     fn kill_without_notifying_peers(&mut self, node: &str) -> Instant {
-        self.cluster.kill_without_death_notice(node)
+        self.cluster.kill_daemon_and_monitor(node)
     }
 
     fn pause(&self, node: &str) {

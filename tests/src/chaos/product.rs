@@ -9,7 +9,7 @@ use komainu_lab::cluster::{Cluster, ClusterConfigBuilder};
 
 /// A forwarding mode and the address at which clients reach a service in that mode.
 #[derive(Clone, Debug)]
-pub struct ServiceTarget {
+pub struct ServiceModeAndAddress {
     /// The forwarding mode: `nat`, `dsr` or `nat-transparent`.
     pub forwarding_mode: String,
     /// Address of the TCP and UDP echo service.
@@ -30,7 +30,7 @@ pub trait ProductUnderTest {
 
     /// Returns the services that clients connect to. The UDP stream and the new TCP connections use
     /// the first service.
-    fn service_targets(&self) -> Vec<ServiceTarget>;
+    fn service_targets(&self) -> Vec<ServiceModeAndAddress>;
 
     /// Starts any stopped nodes, waits until the cluster is healthy, and returns the owner's name.
     ///

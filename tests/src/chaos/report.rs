@@ -133,7 +133,7 @@ pub struct CaseResult {
 
 /// The Komainu or keepalived configuration that a chaos case ran on.
 #[derive(Clone, Debug)]
-pub struct TestSubject {
+pub struct BalancerSetupUnderTest {
     /// A Komainu data path, or the label of a keepalived setup.
     pub name: String,
     /// The cluster type, or `None` for keepalived.
@@ -153,7 +153,7 @@ impl CaseResult {
     /// Outage limits are enforced only if `timed` is true.
     pub fn new(
         case: ChaosCase,
-        subject: &TestSubject,
+        subject: &BalancerSetupUnderTest,
         lane: Option<String>,
         rounds: &[RoundResult],
         timed: bool,
@@ -272,7 +272,7 @@ impl CaseResult {
 
     /// Returns whether this result belongs to the chaos case `case` and the tested configuration
     /// `subject`.
-    pub fn matches(&self, case: ChaosCase, subject: &TestSubject) -> bool {
+    pub fn matches(&self, case: ChaosCase, subject: &BalancerSetupUnderTest) -> bool {
         // A result that was measured with the data path setting `auto` also matches the data path
         // that was actually selected.
         let names = [
@@ -366,8 +366,8 @@ mod tests {
     use super::*;
     use crate::chaos::round::ConnectionPoolResult;
 
-    fn sample_subject(shape: Option<ClusterType>) -> TestSubject {
-        TestSubject {
+    fn example_balancer_setup(shape: Option<ClusterType>) -> BalancerSetupUnderTest {
+        BalancerSetupUnderTest {
             name: if shape.is_some() { "af_packet" } else { "keepalived-100ms" }.to_owned(),
             cluster_type: shape,
             timing_profile: "default".to_owned(),
@@ -383,10 +383,10 @@ mod tests {
         rounds: &[RoundResult],
         timed: bool,
     ) -> CaseResult {
-        CaseResult::new(case, &sample_subject(shape), None, rounds, timed)
+        CaseResult::new(case, &example_balancer_setup(shape), None, rounds, timed)
     }
 
-    const THREE_VOTERS: Option<ClusterType> = Some(ClusterType::PairWithWitness);
+    const PAIR_WITH_WITNESS_CLUSTER: Option<ClusterType> = Some(ClusterType::PairWithWitness);
 
     fn sample_round(gap_ms: u64, two_owners_ms: u64, broken: usize) -> RoundResult {
         let pool =
@@ -404,15 +404,17 @@ mod tests {
 
     #[test]
     fn two_owners_broken_connections_and_long_gaps_fail_a_case() {
-        let passed =
-            |rounds: &[RoundResult]| checked_result(ChaosCase::PowerOff, THREE_VOTERS, rounds, true).passed();
+        let passed = |rounds: &[RoundResult]| {
+            checked_result(ChaosCase::PowerOff, PAIR_WITH_WITNESS_CLUSTER, rounds, true).passed()
+        };
         assert!(passed(&[sample_round(190, 0, 0)]));
         assert!(!passed(&[sample_round(190, 1, 0)]));
         assert!(!passed(&[sample_round(190, 0, 1)]));
         assert!(!passed(&[sample_round(201, 0, 0)]));
         assert!(!passed(&[sample_round(9, 0, 0), sample_round(8, 0, 0), sample_round(351, 0, 0)]));
         assert!(
-            checked_result(ChaosCase::PowerOff, THREE_VOTERS, &[sample_round(900, 0, 0)], false).passed()
+            checked_result(ChaosCase::PowerOff, PAIR_WITH_WITNESS_CLUSTER, &[sample_round(900, 0, 0)], false)
+                .passed()
         );
         assert!(
             checked_result(
@@ -446,7 +448,10 @@ mod tests {
     fn merge_replaces_the_older_entry_for_the_same_case() {
         let mut all = Vec::new();
         for (case, gap) in [(ChaosCase::PowerOff, 1), (ChaosCase::KillOwner, 2), (ChaosCase::PowerOff, 3)] {
-            merge_result(&mut all, checked_result(case, THREE_VOTERS, &[sample_round(gap, 0, 0)], true));
+            merge_result(
+                &mut all,
+                checked_result(case, PAIR_WITH_WITNESS_CLUSTER, &[sample_round(gap, 0, 0)], true),
+            );
         }
         let seen: Vec<_> = all.iter().map(|e| (e.case.as_str(), e.gap_ms.max)).collect();
         assert_eq!(seen, [("kill-owner", 2), ("power-off", 3)]);
@@ -456,7 +461,10 @@ mod tests {
             &mut all,
             checked_result(ChaosCase::PowerOff, Some(ClusterType::Pair), &[sample_round(4, 0, 0)], true),
         );
-        let fast = TestSubject { timing_profile: "fast".to_owned(), ..sample_subject(THREE_VOTERS) };
+        let fast = BalancerSetupUnderTest {
+            timing_profile: "fast".to_owned(),
+            ..example_balancer_setup(PAIR_WITH_WITNESS_CLUSTER)
+        };
         merge_result(
             &mut all,
             CaseResult::new(ChaosCase::PowerOff, &fast, None, &[sample_round(5, 0, 0)], true),
@@ -465,7 +473,7 @@ mod tests {
         assert_eq!(seen, [2, 3, 5, 4]);
         assert!(
             all[2].matches(ChaosCase::PowerOff, &fast)
-                && !all[2].matches(ChaosCase::PowerOff, &sample_subject(THREE_VOTERS))
+                && !all[2].matches(ChaosCase::PowerOff, &example_balancer_setup(PAIR_WITH_WITNESS_CLUSTER))
         );
         let json = serde_json::to_string(&all).unwrap();
         let back: Vec<CaseResult> = serde_json::from_str(&json).unwrap();

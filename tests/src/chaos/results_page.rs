@@ -204,13 +204,13 @@ fn capitalise_first(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::report::{TestSubject, merge_result};
+    use super::super::report::{BalancerSetupUnderTest, merge_result};
     use super::super::round::RoundResult;
     use super::*;
 
     #[test]
     fn results_page_lists_missing_measurements() {
-        let subject = TestSubject {
+        let subject = BalancerSetupUnderTest {
             name: "auto".to_owned(),
             cluster_type: Some(ClusterType::PairWithWitness),
             timing_profile: "default".to_owned(),

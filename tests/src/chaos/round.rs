@@ -13,7 +13,7 @@ use komainu_lab::vip_monitor::{VipClaimLog, VipMonitor};
 use serde::{Deserialize, Serialize};
 
 use super::case::ChaosCase;
-use super::fault::{CaseRun, RECOVERY_TIMEOUT};
+use super::fault::{ChaosCaseRound, RECOVERY_TIMEOUT};
 use super::product::ProductUnderTest;
 use crate::VIP_PROBE_INTERVAL;
 
@@ -228,7 +228,7 @@ impl LongLivedClients {
             None => None,
         };
         let other = if owner == "lb1" { "lb2" } else { "lb1" }.to_owned();
-        let mut run = CaseRun {
+        let mut run = ChaosCaseRound {
             product_under_test: product,
             owner_before_fault: owner.clone(),
             other_balancer: other,
@@ -283,16 +283,16 @@ impl LongLivedClients {
         let churned = churn.stop();
         let stream = stream.stop();
         let wire = watch.stop();
-        round.gap_ms = stream.longest_gap_after(at).as_millis() as u64;
+        round.gap_ms = stream.longest_packet_loss_after(at).as_millis() as u64;
         let first =
             stream.gaps.iter().filter(|g| g.started_at + g.duration > at).min_by_key(|g| g.started_at);
         round.first_gap_ms = first.map_or(0, |g| g.duration.as_millis() as u64);
-        round.lost = stream.lost_between(at, Instant::now());
+        round.lost = stream.datagrams_lost_between(at, Instant::now());
         round.gaps = longest_outages(&stream, at);
         round.tcp_gap_ms = churned.longest_connect_gap.as_millis() as u64;
         (round.tcp_attempts, round.tcp_failed) = (churned.attempted, churned.failed);
         round.tcp_failures = churned.failures;
-        round.two_owners_ms = wire.worst_vip_overlap_ms();
+        round.two_owners_ms = wire.worst_vip_split_brain_ms();
         let last = wire.split_brain_periods().iter().map(|o| o.ended_at).max();
         round.two_owners_after_ms = last
             .zip(healed)
@@ -308,7 +308,7 @@ fn wait_for_single_owner(watch: &VipMonitor, vip: IpAddr) -> Result<()> {
     wait_for("exactly one host to answer for the VIP", RECOVERY_TIMEOUT, || {
         let since = Instant::now();
         std::thread::sleep(MIN_SINGLE_OWNER_DURATION);
-        let seen = watch.claimants_since(vip, since);
+        let seen = watch.hosts_claiming_vip_since(vip, since);
         if seen.len() == 1 { Ok(()) } else { Err(format!("{seen:?} answered for the VIP")) }
     })?;
     Ok(())

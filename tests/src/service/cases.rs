@@ -319,7 +319,7 @@ fn check_start_before_interface_exists(test_env: &mut ServiceTestEnv) -> Result<
     });
     std::thread::sleep(INTERFACE_DELAY.saturating_sub(began.elapsed()));
     // Restore the interface even after a failure, because the next case needs it.
-    test_env.cluster.lab.insert_interface(NODE_NAME, SERVICE_SEGMENT)?;
+    test_env.cluster.lab.restore_removed_interface(NODE_NAME, SERVICE_SEGMENT)?;
     tried?;
     test_env.apply_default_config()?;
     test_env.wait_until_served().map(drop)
@@ -375,10 +375,10 @@ fn check_blocked_devices(test_env: &mut ServiceTestEnv) -> Result<()> {
 }
 
 fn check_unreadable_key(test_env: &mut ServiceTestEnv) -> Result<()> {
-    const OTHER_UID: u32 = 1000;
+    const NON_ROOT_UID: u32 = 1000;
     test_env.add_peers()?;
     let key = test_env.container.host_path(CLUSTER_KEY_PATH);
-    chown(&key, Some(OTHER_UID), Some(OTHER_UID))?;
+    chown(&key, Some(NON_ROOT_UID), Some(NON_ROOT_UID))?;
     let (check_passed, found) = test_env.run_komainu_check()?;
     ensure!(
         !check_passed && found.contains(CLUSTER_KEY_PATH) && found.contains("chown root"),

@@ -85,8 +85,8 @@ impl Container {
                 "--capability=CAP_NET_ADMIN,CAP_BPF,CAP_PERFMON,CAP_IPC_LOCK",
                 "--system-call-filter=bpf landlock_create_ruleset landlock_add_rule landlock_restrict_self",
             ])
-            .arg(path_option("--directory=", &self.root_dir))
-            .arg(path_option("--network-namespace-path=", &self.host.namespace().path()))
+            .arg(cli_option_with_path("--directory=", &self.root_dir))
+            .arg(cli_option_with_path("--network-namespace-path=", &self.host.namespace().path()))
             // Use cgroup v2 like any current machine, regardless of what the host uses.
             .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1");
         let container = self.host.start_process("systemd-nspawn", command, &self.log_path)?;
@@ -215,7 +215,7 @@ impl Drop for Container {
     }
 }
 
-fn path_option(name: &str, path: &Path) -> std::ffi::OsString {
+fn cli_option_with_path(name: &str, path: &Path) -> std::ffi::OsString {
     let mut option = std::ffi::OsString::from(name);
     option.push(path);
     option

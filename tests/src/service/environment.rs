@@ -13,7 +13,7 @@ use komainu_lab::{Host, Lab};
 
 use super::container::Container;
 use super::root_fs::DebianRelease;
-use crate::{GROUP_NAME, RESPONSE_TIMEOUT, http_address, web_document};
+use crate::{GROUP_NAME, RESPONSE_TIMEOUT, http_address, standard_web_cluster_config};
 
 /// The lab host that the container replaces.
 pub const NODE_NAME: &str = "lb1";
@@ -55,7 +55,7 @@ impl ServiceTestEnv {
         let servers = standard::start_backend_servers(&lab)?;
         // Always prepare the network for XDP, because this does not affect the other data paths.
         lab.prepare_for_xdp(&[NODE_NAME])?;
-        let cluster = Cluster::without_nodes(lab, binary.to_owned(), None)?;
+        let cluster = Cluster::new_empty_cluster(lab, binary.to_owned(), None)?;
         let machine =
             Container::boot(cluster.lab.host(NODE_NAME), &tree, &cluster.lab.dir().join("machine"))?;
         let stage =
@@ -112,7 +112,7 @@ impl ServiceTestEnv {
             self.install_package()?;
         }
         for name in self.cluster.running_nodes() {
-            self.cluster.kill_without_death_notice(&name);
+            self.cluster.kill_daemon_and_monitor(&name);
         }
         self.write_node_config("")
     }
@@ -161,8 +161,10 @@ impl ServiceTestEnv {
     /// # Errors
     /// Fails if the configuration is rejected.
     pub fn apply_default_config(&self) -> Result<()> {
-        self.container
-            .write_file("/etc/komainu/services.toml", &web_document(&self.cluster.lab).to_toml())?;
+        self.container.write_file(
+            "/etc/komainu/services.toml",
+            &standard_web_cluster_config(&self.cluster.lab).to_toml(),
+        )?;
         self.wait_for_status("a leader", |s| s.cluster.leader.is_some())?;
         self.container.run_shell("komainu apply -f /etc/komainu/services.toml")?;
         Ok(())

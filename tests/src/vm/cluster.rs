@@ -283,7 +283,7 @@ impl VmCluster {
     }
 
     /// Returns each forwarding mode with the address of its TCP and UDP echo service.
-    pub fn echo_targets(&self) -> Vec<(String, SocketAddr)> {
+    pub fn echo_service_addresses_by_mode(&self) -> Vec<(String, SocketAddr)> {
         self.forwarding_modes
             .iter()
             .map(|mode| (mode.clone(), (crate::vip(0), port_for_mode(mode)).into()))
@@ -329,12 +329,12 @@ impl VmCluster {
     }
 
     /// Waits for a limited time until no service is in a Maglev table transition.
-    pub fn wait_for_transitions_to_end(&self) {
+    pub fn wait_until_maglev_tables_settle(&self) {
         let _ = self.cluster.wait_for_status(
             WITNESS_NODE_NAME,
             "all services to leave the transition",
             MAGLEV_TRANSITION_TIMEOUT,
-            Status::has_no_transitions,
+            Status::all_weight_transitions_finished,
         );
     }
 
@@ -392,7 +392,7 @@ impl VmCluster {
     ///
     /// # Errors
     /// Fails if the files cannot be written.
-    pub fn save_consoles(&self, dir: &Path, prefix: &str) -> Result<()> {
+    pub fn save_vm_console_logs(&self, dir: &Path, prefix: &str) -> Result<()> {
         for (name, machine) in &self.machines {
             fs::copy(machine.console_log_path(), dir.join(format!("{prefix}-{name}.console")))?;
         }

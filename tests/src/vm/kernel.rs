@@ -110,11 +110,14 @@ impl Kernel {
 /// Returns the names of a module's dependencies. Its `.modinfo` section contains them as the
 /// NUL-terminated string `depends=a,b`.
 fn module_dependencies(module: &[u8]) -> Vec<String> {
-    const DEPENDS_KEY: &[u8] = b"\0depends=";
-    let Some(at) = module.windows(DEPENDS_KEY.len()).position(|window| window == DEPENDS_KEY) else {
+    const MODINFO_DEPENDS_PREFIX: &[u8] = b"\0depends=";
+    let Some(at) =
+        module.windows(MODINFO_DEPENDS_PREFIX.len()).position(|window| window == MODINFO_DEPENDS_PREFIX)
+    else {
         return Vec::new();
     };
-    let value = module[at + DEPENDS_KEY.len()..].split(|byte| *byte == 0).next().unwrap_or_default();
+    let value =
+        module[at + MODINFO_DEPENDS_PREFIX.len()..].split(|byte| *byte == 0).next().unwrap_or_default();
     let names = String::from_utf8_lossy(value).into_owned();
     names.split(',').filter(|name| !name.is_empty()).map(|name| name.replace('-', "_")).collect()
 }

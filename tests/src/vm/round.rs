@@ -189,10 +189,10 @@ impl RoundRunner {
     ) -> Result<()> {
         let owner = cluster.wait_until_healthy().context("the cluster was not healthy before the fault")?;
         round.owner.clone_from(&owner);
-        cluster.wait_for_transitions_to_end();
+        cluster.wait_until_maglev_tables_settle();
         let client = cluster.lab().host("client").clone();
         let mut crowds = Vec::new();
-        for (mode, target) in cluster.echo_targets() {
+        for (mode, target) in cluster.echo_service_addresses_by_mode() {
             let pool =
                 ConnectionPool::start(&client, target, self.connections_per_mode, ECHO_EXCHANGE_INTERVAL)?;
             pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT)
@@ -207,7 +207,8 @@ impl RoundRunner {
         let recorder = PacketRecorder::start(cluster.lab(), &BALANCER_NAMES, &addresses)?;
         let spec = StreamSpec::default();
         let spec = StreamSpec { interval: self.scale_interval_to_lease(spec.interval), ..spec };
-        let target = cluster.echo_targets().first().context("the cluster has no service")?.1;
+        let target =
+            cluster.echo_service_addresses_by_mode().first().context("the cluster has no service")?.1;
         let stream = UdpStream::start(&client, target, spec)?;
         if !stream.wait_for_replies(WARM_UP_DATAGRAMS, REPLY_TIMEOUT) {
             bail!("the client received no replies before the fault: {:?}", stream.report());
@@ -243,10 +244,10 @@ impl RoundRunner {
             round.connections.push(result);
         }
         let stream = stream.stop();
-        round.gap_ms = stream.longest_gap_after(times.fault_at).as_millis() as u64;
-        round.lost = stream.lost_between(times.fault_at, Instant::now());
+        round.gap_ms = stream.longest_packet_loss_after(times.fault_at).as_millis() as u64;
+        round.lost = stream.datagrams_lost_between(times.fault_at, Instant::now());
         let wire = watch.stop();
-        round.two_owners_ms = wire.worst_vip_overlap_ms();
+        round.two_owners_ms = wire.worst_vip_split_brain_ms();
         round.ownership_periods = ownership_periods(&wire, target.ip(), times.fault_at);
         // Frames before the takeover are legitimate, because the old owner still owned the
         // addresses.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, web_document};
+use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config};
 use serde_json::Value;
 
 use super::upgrade::binary_for_replication_format;
@@ -61,7 +61,12 @@ fn add_expiring_certificate(bed: &TestBed, name: &str) {
 
 /// Waits until all pending alerts have arrived. To do so, it raises one more alert as a marker,
 /// which cannot arrive before the earlier alerts.
-fn flush_alerts(bed: &TestBed, alerts: &Receiver<Value>, marker: &str, seen: &mut Vec<String>) {
+fn wait_for_all_pending_alerts(
+    bed: &TestBed,
+    alerts: &Receiver<Value>,
+    marker: &str,
+    seen: &mut Vec<String>,
+) {
     add_expiring_certificate(bed, marker);
     while !seen.iter().any(|alert| alert.contains(marker)) {
         let first = alerts
@@ -86,7 +91,7 @@ fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
     for node in bed.cluster.node_names() {
         bed.cluster.set_node_binary(&node, Some(old.clone()));
     }
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     let alerts = start_webhook_receiver(&bed);
     bed.cluster
         .cli_expect_success("wit", &["alert", "add", "ops", &format!("http://127.0.0.1:{WEBHOOK_PORT}/")])
@@ -95,7 +100,7 @@ fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
         bed.cluster.cli_expect_success("wit", &["backend", "drain", &format!("web/{backend}")]).unwrap();
     }
     let mut seen = Vec::new();
-    flush_alerts(&bed, &alerts, "marker-a", &mut seen);
+    wait_for_all_pending_alerts(&bed, &alerts, "marker-a", &mut seen);
 
     let standby = bed.other_balancer(&owner);
     for (nodes, marker) in [(vec!["wit", &standby], "marker-b"), (vec![&owner], "marker-c")] {
@@ -103,9 +108,9 @@ fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
             bed.cluster.terminate(node, ALERT_MESSAGE_TIMEOUT).unwrap();
             bed.cluster.set_node_binary(node, None);
             bed.cluster.start(node).unwrap();
-            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+            bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         }
-        flush_alerts(&bed, &alerts, marker, &mut seen);
+        wait_for_all_pending_alerts(&bed, &alerts, marker, &mut seen);
     }
     for subject in ["marker-a", "marker-b", "ervice web "] {
         let about: Vec<&String> = seen.iter().filter(|alert| alert.contains(subject)).collect();

@@ -8,7 +8,9 @@ use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
 use komainu_tests::acme::AcmeServer;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, http_service, vip, web_document};
+use komainu_tests::{
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, http_service, standard_web_cluster_config, vip,
+};
 
 use super::upgrade::first_release_binary;
 
@@ -19,7 +21,7 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
     let Some(old) = first_release_binary() else { return };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     bed.cluster.set_node_binary("lb2", Some(old));
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     let authority = AcmeServer::start(bed.client(), std::time::Duration::from_secs(90 * 86_400));
     let dir = bed.cluster.lab.dir().to_owned();
     let path = |name: &str, text: String| {
@@ -34,7 +36,8 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
         extra_toml: "[service.http]\nhosts = [\"shop.example\"]\n".to_owned(),
         ..standard::standard_service(&bed.cluster.lab, "shop", vip(0), 8090, "tcp", "http", BACKEND_HTTP_PORT)
     };
-    let document = path("http.toml", web_document(&bed.cluster.lab).with_service(service).to_toml());
+    let document =
+        path("http.toml", standard_web_cluster_config(&bed.cluster.lab).with_service(service).to_toml());
     let all = [
         &["certificate", "add", "shop", &pem][..],
         &["certificate", "account", "--agree-terms", "--directory", &directory, "--root", &root],
@@ -52,7 +55,7 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
     bed.cluster.terminate("lb2", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.set_node_binary("lb2", None);
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for command in all {
         // Retry the command, because the cluster learns that the node was upgraded only from its
         // first heartbeat.

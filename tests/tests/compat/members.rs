@@ -33,7 +33,7 @@ fn node_removed_while_down_shows_a_warning_and_can_rejoin() {
     let words: Vec<String> = command(&there).split(' ').map(str::to_owned).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     bed.cluster.cli_expect_success(&stays, &words).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for node in [&gone, &stays] {
         let quiet = |s: &komainu_lab::cluster::status::Status| {
             !s.has_warning("node_not_member") && !s.has_warning("not_admitted")

@@ -36,7 +36,7 @@ fn node_detects_a_restored_data_directory_and_rejoins() {
     copy_directory(bed.cluster.data_dir_path(&owner), &backup);
     assert_eq!(bed.wait_for_owner_other_than(&owner), standby);
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     apply_config_changes(&bed, &standby, 5);
     // Wait until this node has applied the changes. It may lag behind, because the other two nodes
     // can commit them without it.
@@ -52,7 +52,7 @@ fn node_detects_a_restored_data_directory_and_rejoins() {
     bed.cluster
         .wait_for_log_line(&owner, &["restored to an earlier state"], CLUSTER_STATE_WAIT_TIMEOUT)
         .unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let revision = bed.cluster.status(&standby).unwrap().cluster.revision;
     bed.cluster
         .wait_for_status(
@@ -89,8 +89,8 @@ fn cloned_node_is_reported_and_neither_votes_nor_owns_a_group() {
     for node in ["lb1", "lb2", "wit"] {
         bed.cluster.start(node).unwrap();
     }
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    bed.cluster.apply_config("lb1", &komainu_tests::web_document(&bed.cluster.lab)).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.apply_config("lb1", &komainu_tests::standard_web_cluster_config(&bed.cluster.lab)).unwrap();
     bed.wait_for_owner();
     // Copy the Raft store while its node is down, so that the copy is consistent like a disk
     // snapshot.
@@ -99,7 +99,7 @@ fn cloned_node_is_reported_and_neither_votes_nor_owns_a_group() {
         (bed.cluster.data_dir_path("lb1").to_owned(), bed.cluster.data_dir_path("lb3").to_owned());
     copy_directory(&from, &to);
     bed.cluster.start("lb1").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let owner = bed.wait_for_owner();
     bed.cluster.start("lb3").unwrap();
     wait_for_warning(&bed, "lb3", "node_superseded");

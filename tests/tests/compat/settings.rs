@@ -2,7 +2,7 @@
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{MachineUsage, TestBed, toml_with_extra_service, vip, web_document};
+use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config, toml_with_extra_service, vip};
 
 use super::upgrade::{binary_for_replication_format, first_release_binary};
 
@@ -13,7 +13,7 @@ fn new_setting_is_rejected_until_every_node_is_upgraded() {
     let Some(old) = first_release_binary() else { return };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     bed.cluster.set_node_binary("lb1", Some(old));
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     let known = toml_with_extra_service(&bed.cluster.lab, |_| ());
     for (setting, text) in [
         (
@@ -46,13 +46,17 @@ fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
     let Some(old) = binary_for_replication_format("4") else { return };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     bed.cluster.set_node_binary("lb1", Some(old));
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     let lab = &bed.cluster.lab;
     let file = |name: &str, text: String| {
         std::fs::write(lab.dir().join(name), text).unwrap();
         lab.dir().join(name).display().to_string()
     };
-    let routed = web_document(lab).to_toml().replacen("[[group]]\n", "[[group]]\nannounce = \"route\"\n", 1);
+    let routed = standard_web_cluster_config(lab).to_toml().replacen(
+        "[[group]]\n",
+        "[[group]]\nannounce = \"route\"\n",
+        1,
+    );
     let routed = file("routed.toml", routed);
     let vips = file(
         "vips.toml",
@@ -74,7 +78,7 @@ fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
     bed.cluster.terminate("lb1", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.set_node_binary("lb1", None);
     bed.cluster.start("lb1").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for (setting, command) in all {
         // Retry the command, because the cluster learns that the node was upgraded only from its
         // first heartbeat.

@@ -7,11 +7,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, TestBed, tcp_echo_address, toml_with_extra_service, web_document,
+    GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, tcp_echo_address, toml_with_extra_service,
 };
 
 use super::wait_for_warning;
@@ -31,7 +31,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the binary of the release that introduced `format`, if it has been built.
 pub(super) fn binary_for_replication_format(format: &str) -> Option<PathBuf> {
-    let path = find_test_binary().ok()?.ancestors().nth(2)?.join("released").join(format).join("komainu");
+    let path =
+        find_binary_under_test().ok()?.ancestors().nth(2)?.join("released").join(format).join("komainu");
     if !path.is_file() {
         println!("skipped: {} is missing; build it with `make upgrade-test`", path.display());
         return None;
@@ -60,7 +61,7 @@ fn start_cluster_under_load(old: &Path, is_old: impl Fn(&str) -> bool) -> (TestB
     for node in bed.cluster.node_names() {
         bed.cluster.set_node_binary(&node, is_old(&node).then(|| old.to_owned()));
     }
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     let pool =
         ConnectionPool::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, ECHO_EXCHANGE_INTERVAL)
             .unwrap();
@@ -97,7 +98,7 @@ fn restart_with_binary(
     bed.cluster.terminate(node, SHUTDOWN_TIMEOUT).unwrap();
     bed.cluster.set_node_binary(node, binary);
     bed.cluster.start(node).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let owner = bed.wait_for_owner();
     wait_for_flow_sync(bed, &owner);
     assert_connections_alive(pool, &format!("{when}, {node} replaced"));
@@ -154,7 +155,7 @@ fn kill_each_owner_in_turn(old: PathBuf) {
         assert_connections_alive(&pool, &format!("{owner} killed"));
         bed.cluster.set_node_binary(&owner, next);
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         wait_for_flow_sync(&bed, &successor);
         owner = successor;
     }

@@ -19,7 +19,7 @@ const ADDED_BACKEND: u8 = 200;
 
 /// Asserts that the next segment of every flow reaches the flow's original backend. Flows of the
 /// backends in `but` are skipped.
-fn assert_no_flow_moves(path: &mut TestDataPath, what: &str, flow_backends: &[u8], but: &[u8]) {
+fn assert_flows_keep_their_backends(path: &mut TestDataPath, what: &str, flow_backends: &[u8], but: &[u8]) {
     for (flow, &backend) in flow_backends.iter().enumerate().filter(|(_, b)| !but.contains(b)) {
         assert_eq!(path.send_next_segment(flow as u32), Some(backend), "{what}: flow {flow}");
     }
@@ -44,7 +44,7 @@ fn drain_add_and_fail_backends(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
     backends[drained].weight = 0;
     path.install_plan(&backends);
     let up = path.punted_frames();
-    assert_no_flow_moves(&mut path, "drained", &flow_backends, &[]);
+    assert_flows_keep_their_backends(&mut path, "drained", &flow_backends, &[]);
     // While the old and the new Maglev table are both in use, the eBPF program must pass only the
     // flows that need connection tracking to user space.
     let up = path.punted_frames() - up;
@@ -57,27 +57,27 @@ fn drain_add_and_fail_backends(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
         assert_ne!(backend, DRAINED_BACKEND, "new flow {flow} went to the drained backend");
         flow_backends.push(backend);
     }
-    assert_no_flow_moves(&mut path, "drained, with new flows", &flow_backends, &[]);
+    assert_flows_keep_their_backends(&mut path, "drained, with new flows", &flow_backends, &[]);
 
     // End the transition to the new Maglev table while the backend is still draining. The drained
     // backend keeps only its existing flows.
     backends[drained].previous_maglev_weight = 0;
     path.install_plan(&backends);
-    assert_no_flow_moves(&mut path, "settled", &flow_backends, &[]);
+    assert_flows_keep_their_backends(&mut path, "settled", &flow_backends, &[]);
 
     // Add a backend.
     backends.push(BackendPlan { previous_maglev_weight: 0, ..healthy_backend(ADDED_BACKEND) });
     path.install_plan(&backends);
-    assert_no_flow_moves(&mut path, "while a backend is being added", &flow_backends, &[]);
+    assert_flows_keep_their_backends(&mut path, "while a backend is being added", &flow_backends, &[]);
     backends[usize::from(BACKEND_COUNT)].previous_maglev_weight = 1;
     path.install_plan(&backends);
-    assert_no_flow_moves(&mut path, "after a backend was added", &flow_backends, &[]);
+    assert_flows_keep_their_backends(&mut path, "after a backend was added", &flow_backends, &[]);
 
     // Fail a backend. Only the flows of that backend end.
     let dead = &mut backends[usize::from(FAILED_BACKEND - 1)];
     (dead.weight, dead.alive) = (0, false);
     path.install_plan(&backends);
-    assert_no_flow_moves(&mut path, "after a backend failed", &flow_backends, &[FAILED_BACKEND]);
+    assert_flows_keep_their_backends(&mut path, "after a backend failed", &flow_backends, &[FAILED_BACKEND]);
     let flow_of = |backend: u8| {
         flow_backends.iter().position(|b| *b == backend).expect("the backend should have flows") as u32
     };
@@ -95,7 +95,12 @@ fn drain_add_and_fail_backends(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
         None,
         "a drained backend must receive no packets after its deadline"
     );
-    assert_no_flow_moves(&mut path, "after the deadline", &flow_backends, &[FAILED_BACKEND, DRAINED_BACKEND]);
+    assert_flows_keep_their_backends(
+        &mut path,
+        "after the deadline",
+        &flow_backends,
+        &[FAILED_BACKEND, DRAINED_BACKEND],
+    );
     flow_backends
 }
 

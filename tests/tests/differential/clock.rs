@@ -10,7 +10,7 @@ use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 use komainu_packet::lease::LeaseTable;
 use komainu_packet::time::BootTime;
-use komainu_tests::offline_data_path::SingleNextHop;
+use komainu_tests::offline_data_path::FixedMacNextHopLookup;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
@@ -62,7 +62,7 @@ impl EbpfProgramFixture {
         };
         engine.install_plan(build::build_plan(1, &[spec]), BootTime(0)).unwrap();
         PlanWriter::new(maps)
-            .install(&PlanSnapshot::from_engine(&engine), &SingleNextHop(OTHER_MAC))
+            .install(&PlanSnapshot::from_engine(&engine), &FixedMacNextHopLookup(OTHER_MAC))
             .unwrap();
 
         let octets = |place: AddressRole| match place.address(false) {
@@ -166,7 +166,7 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
             assert!(clock.ticks > 0, "the program should have read the clock");
             let second = 1_000_000_000;
             bed.grant_lease_until(clock.now - second / 2);
-            maps.set_cached_clocks(&Clock { now: clock.now - second, uses: 0, ..clock });
+            maps.overwrite_per_cpu_clock_caches(&Clock { now: clock.now - second, uses: 0, ..clock });
             let left = (0..100).filter(|_| bed.forwards_test_frame()).count();
             worst = worst.max(left);
         }
@@ -178,12 +178,12 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
         maps.set_max_cached_clock_age(0);
         let clock = maps.total_counters().clock;
         bed.grant_lease_until(clock.now - 1);
-        maps.set_cached_clocks(&Clock { now: clock.now - 1_000_000_000, uses: 0, ..clock });
+        maps.overwrite_per_cpu_clock_caches(&Clock { now: clock.now - 1_000_000_000, uses: 0, ..clock });
         assert!(!bed.forwards_test_frame());
         // The eBPF program must not forward based on a cached clock reading that was never
         // initialised.
         bed.grant_lease_until(1);
-        maps.set_cached_clocks(&Clock::zeroed());
+        maps.overwrite_per_cpu_clock_caches(&Clock::zeroed());
         assert!(!bed.forwards_test_frame());
     }
 }

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use komainu_packet::flow::{BackendKey, Direction, SegmentKind, advance_two_way_state};
+use komainu_packet::flow::{BackendKey, Direction, SegmentKind, advance_bidirectional_flow_state};
 use komainu_packet::hash;
 use komainu_packet::lane::kernel::abi::{self, FlowCell, FlowKey, Plain};
 use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
@@ -90,7 +90,7 @@ fn flow_table_grows_up_to_its_limit() {
     );
     assert!(!maps.remove_flow(&key(7), Some(&name(7))));
     put(MAX_FLOWS).unwrap();
-    assert!(maps.release_reply_tuple(&name(8)) && maps.flow(&key(8)).is_none());
+    assert!(maps.remove_flow_by_reply_tuple(&name(8)) && maps.flow(&key(8)).is_none());
     // Reserving the same NAT reply tuple twice must fail. The flow that holds the reservation can
     // still be inserted.
     assert!(maps.reserve_reply_tuple(&name(8)).unwrap() && !maps.reserve_reply_tuple(&name(8)).unwrap());
@@ -187,7 +187,9 @@ fn ebpf_flow_state_transitions_match_the_engine() {
         for (tcp_flags, segment) in segments.into_iter().chain([(0, SegmentKind::Udp)]) {
             for to_client in [false, true] {
                 let direction = if to_client { Direction::ToClient } else { Direction::ToBackend };
-                let Some(expected) = advance_two_way_state(progress, segment, direction) else { continue };
+                let Some(expected) = advance_bidirectional_flow_state(progress, segment, direction) else {
+                    continue;
+                };
                 let words = [progress.into(), tcp_flags.into(), u32::from(to_client), 0, 0, 0];
                 let question: Vec<u8> = words.iter().flat_map(|w: &u32| w.to_ne_bytes()).collect();
                 let answer = harness.run("states", &question, 1).unwrap().frame;

@@ -19,7 +19,7 @@ const CLOSED_FLOW_EXPIRY_WAIT: Duration = Duration::from_secs(64);
 
 /// Opens connections until nearly all of them are in the eBPF flow cache. Returns the data path,
 /// and each connection's first packet as it was forwarded to the backend.
-fn open_cached_flows(hook: Hook, protocol: Protocol) -> (TestDataPath, Vec<Vec<u8>>) {
+fn populate_ebpf_flow_cache(hook: Hook, protocol: Protocol) -> (TestDataPath, Vec<Vec<u8>>) {
     let mut path = TestDataPath::with_protocol(Some(hook), Mode::Nat, protocol, 1 << 14);
     path.install_plan(&[1, 2, 3].map(healthy_backend));
     let begun = (0..FLOW_COUNT).map(|flow| {
@@ -48,7 +48,7 @@ fn address_and_port_bytes(segment: &[u8]) -> &[u8] {
 fn cached_packets_keep_the_addresses_and_ports_of_their_flow() {
     for hook in EBPF_HOOKS {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let (mut path, begun) = open_cached_flows(hook, protocol);
+            let (mut path, begun) = populate_ebpf_flow_cache(hook, protocol);
             for (flow, first) in (0..).zip(&begun) {
                 let (_, next) = path
                     .send_client_segment(flow, SegmentFlags::Ack)
@@ -69,7 +69,7 @@ fn cached_packets_keep_the_addresses_and_ports_of_their_flow() {
 #[test]
 fn client_that_ignores_a_reset_keeps_its_connection() {
     for hook in EBPF_HOOKS {
-        let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
+        let (mut path, begun) = populate_ebpf_flow_cache(hook, Protocol::Tcp);
         for (flow, first) in (0..).zip(&begun) {
             path.send_backend_reply(first, SegmentFlags::Rst).expect("the reset should be forwarded");
             path.send_next_segment(flow).expect("the client's segment after the reset should be forwarded");
@@ -82,7 +82,7 @@ fn client_that_ignores_a_reset_keeps_its_connection() {
 #[test]
 fn closed_connection_has_no_flow_cache_entry() {
     for hook in EBPF_HOOKS {
-        let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
+        let (mut path, begun) = populate_ebpf_flow_cache(hook, Protocol::Tcp);
         for (flow, first) in (0..).zip(&begun) {
             path.send_client_segment(flow, SegmentFlags::Fin).expect("the client's FIN should be forwarded");
             path.send_backend_reply(first, SegmentFlags::Fin).expect("the backend's FIN should be forwarded");
@@ -104,7 +104,7 @@ fn closed_connection_has_no_flow_cache_entry() {
 #[test]
 fn cached_flow_expires_shortly_after_its_idle_timeout() {
     for hook in EBPF_HOOKS {
-        let (mut path, _) = open_cached_flows(hook, Protocol::Udp);
+        let (mut path, _) = populate_ebpf_flow_cache(hook, Protocol::Udp);
         // Send for half the lifetime of a cache entry, so that most packets hit the cache.
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_millis(270) {
@@ -128,7 +128,7 @@ fn cached_flow_expires_shortly_after_its_idle_timeout() {
 #[test]
 fn flows_keep_their_snat_address_when_the_snat_addresses_change() {
     for hook in EBPF_HOOKS {
-        let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
+        let (mut path, begun) = populate_ebpf_flow_cache(hook, Protocol::Tcp);
         for sources in [3, 1, 2] {
             path.set_snat_address_count(sources);
             path.install_plan(&[1, 2, 3].map(healthy_backend));

@@ -224,7 +224,7 @@ fn concurrent_cpus_and_engine_never_allocate_the_same_nat_tuple() {
                 reserved += 1;
                 let there = maps.flow_by_reply_tuple(&name).expect("a reserved tuple should be in the map");
                 assert_eq!(there.service, NOBODY, "the reserved tuple {name:?} also belongs to a flow");
-                maps.release_reply_tuple(&name);
+                maps.remove_flow_by_reply_tuple(&name);
             } else {
                 taken += 1;
             }

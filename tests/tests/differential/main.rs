@@ -47,7 +47,7 @@ use simulation::Simulation;
 
 /// Default number of test frames per eBPF hook, as used by `make test`. With fewer frames, some
 /// outcomes would be too rare to pass the coverage check in `Simulation::report_coverage`.
-const DEFAULT_CASE_COUNT: u64 = 24_000;
+const DEFAULT_FRAMES_PER_EBPF_HOOK: u64 = 24_000;
 /// Number of frames per random scenario. It is large enough for flows to be created and tracked,
 /// and then to lose their backend.
 const FRAMES_PER_SCENARIO: u64 = 400;
@@ -71,7 +71,7 @@ fn number_from_env(name: &str) -> Option<u64> {
 }
 
 fn compare_ebpf_with_engine(hook: Hook) {
-    let cases = number_from_env("KOMAINU_CASES").unwrap_or(DEFAULT_CASE_COUNT);
+    let cases = number_from_env("KOMAINU_CASES").unwrap_or(DEFAULT_FRAMES_PER_EBPF_HOOK);
     let seed = number_from_env("KOMAINU_SEED").unwrap_or(0x6b6f_6d61);
     let mut world = Simulation::new(hook);
     for history in 0..cases.div_ceil(FRAMES_PER_SCENARIO) {
@@ -84,7 +84,7 @@ fn compare_ebpf_with_engine(hook: Hook) {
                 world.change_plan(&mut rng);
             }
             if rng.one_in_n_chance(50) {
-                world.change_lease(&mut rng);
+                world.randomise_vip_group_lease(&mut rng);
             }
             world.compare_random_frame(&mut rng);
         }

@@ -12,13 +12,13 @@ use crate::build::{AddressRole, INSIDE_MAC, SERVICE_MAC};
 
 /// The data path ports of the simulation. The third is on a separate network with one backend.
 pub const DATA_PATH_PORTS: [Port; 3] = [Port::Service, Port::Inside, Port::Inside2];
-pub const SECOND_INSIDE_MAC: Mac = [2, 0, 0, 0, 0, 0xcc];
+pub const SECOND_BACKEND_INTERFACE_MAC: Mac = [2, 0, 0, 0, 0, 0xcc];
 
 pub fn own_mac(port: Port) -> Mac {
     match port {
         Port::Service => SERVICE_MAC,
         Port::Inside => INSIDE_MAC,
-        _ => SECOND_INSIDE_MAC,
+        _ => SECOND_BACKEND_INTERFACE_MAC,
     }
 }
 

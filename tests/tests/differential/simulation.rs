@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use komainu_packet::drops::Reason;
 use komainu_packet::engine::{
-    Engine, EngineConfig, EstimatorWindows, FrameMut, OffloadedTraffic, Port, Verdict, compile_plan,
+    Engine, EngineConfig, FlowCountHyperLogLog, FrameMut, OffloadedTraffic, Port, Verdict, compile_plan,
 };
 use komainu_packet::flow::{BackendKey, FlowKey};
 use komainu_packet::hash;
@@ -90,7 +90,7 @@ fn new_engine(leases: &Arc<LeaseTable>, mtus: [u32; 3]) -> Engine {
 
 /// Returns whether the frame is a UDP datagram without a checksum. No receiver checks the device
 /// checksum of such a frame.
-fn lacks_checksum(frame: &[u8]) -> bool {
+fn is_udp_without_checksum(frame: &[u8]) -> bool {
     let (protocol, sum) = if frame[14] >> 4 == 4 { (23, 40) } else { (20, 60) };
     frame[protocol] == 17 && frame.get(sum..sum + 2) == Some(&[0, 0])
 }
@@ -185,7 +185,7 @@ impl Simulation {
         }
     }
 
-    pub fn change_lease(&mut self, rng: &mut Rng) {
+    pub fn randomise_vip_group_lease(&mut self, rng: &mut Rng) {
         let group = rng.choose(&GROUP_IDS);
         let held = !rng.one_in_n_chance(7);
         self.set_lease(group, held && !rng.one_in_n_chance(4), held);
@@ -271,7 +271,7 @@ impl Simulation {
         let ran = self.run_ebpf_program(
             &frame.bytes,
             frame.gso_size,
-            self.verifies_checksums && is_forwarded && !lacks_checksum(&frame.bytes),
+            self.verifies_checksums && is_forwarded && !is_udp_without_checksum(&frame.bytes),
         );
         if BootTime::now().0 / FLOW_ESTIMATE_WINDOW_NS
             != now.0.saturating_sub(self.max_cached_clock_age_ns) / FLOW_ESTIMATE_WINDOW_NS
@@ -483,7 +483,7 @@ impl Simulation {
             );
         } else if tables.address_roles(ip.dst).is_some_and(|o| o.is_snat) {
             self.fill_snat_reply_context(&mut facts, &ip, src_port, dst_port);
-        } else if let Some((index, _)) = tables.transparent_backend(ip.src, src_port, protocol) {
+        } else if let Some((index, _)) = tables.find_transparent_nat_backend(ip.src, src_port, protocol) {
             let port = tables.services()[usize::from(index)].destination_port_of_response(src_port);
             self.fill_client_flow_context(&mut facts, tables, index, SocketAddr::new(ip.dst, dst_port), port);
             // If flows are tracked, the eBPF program looks up the client's flow before it forwards
@@ -573,7 +573,7 @@ impl Simulation {
                 return_packets: t.return_packets,
                 return_bytes: t.return_bytes,
                 new_flows: t.new_flows,
-                flow_estimator: Some(EstimatorWindows {
+                flow_estimator: Some(FlowCountHyperLogLog {
                     newest_window_number: seen.window,
                     hyperloglog_registers: seen.registers,
                 }),
@@ -799,7 +799,7 @@ fn is_hidden_by_socket_filter(frame: &[u8]) -> bool {
 fn ebpf_configuration_reads_back_as_written() {
     let kernel = LoadedEbpfProgram::load(Hook::Xdp, MapCapacities::default()).unwrap();
     kernel.maps().set_port(Port::Inside, INSIDE_MAC, 7, 1400, 9);
-    kernel.maps().set_all_nat_flows_mirrored(true);
+    kernel.maps().set_nat_flow_table_complete(true);
     let config: Config = kernel.maps().config();
     assert_eq!(config.flags, abi::CONFIG_BOUND_COMPLETE);
     let port = config.ports[1];

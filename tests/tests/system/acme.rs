@@ -35,7 +35,7 @@ impl AcmeFixture {
     fn new() -> AcmeFixture {
         let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let authority = AcmeServer::start(bed.client(), NINETY_DAYS);
         authority.set_dns_record(SITE_HOST_NAME, vip(0));
         std::fs::write(bed.cluster.lab.dir().join("root.pem"), authority.root_ca_pem()).unwrap();
@@ -241,7 +241,7 @@ fn acme_certificate_reaches_both_nodes_and_is_renewed_while_one_is_down() {
         .unwrap();
 
     site.test_bed.cluster.start(&owner).unwrap();
-    site.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    site.test_bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     site.wait_for_listed_certificate(&owner, "the newest certificate", |c| {
         c["not_after_unix_ms"].as_u64().is_some_and(|end| end > now_ms() + 80 * 86_400_000)
     });
@@ -358,7 +358,7 @@ fn backup_restores_the_acme_account_and_orders() {
         site.test_bed.cluster.wipe_data_dir(&node).unwrap();
     }
     site.test_bed.cluster.start_all().unwrap();
-    site.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    site.test_bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let restore = [&["backup", "restore", &file, "--cluster-only"], &secret[..]].concat();
     site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
     // Restoring a backup makes several configuration changes. Wait, because `lb2` may not have

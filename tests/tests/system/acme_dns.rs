@@ -54,13 +54,17 @@ fn write_executable(path: &Path, text: &str) {
 /// Checks certificate ordering and renewal when only one balancer has a `dns_command`. That
 /// balancer must order a certificate, and must renew it while the other balancer is down. `records`
 /// returns the number of remaining TXT records.
-fn check_order_and_renewal(mut bed: TestBed, command: &Path, records: impl Fn(&TestBed) -> usize) {
+fn check_certificate_order_and_renewal(
+    mut bed: TestBed,
+    command: &Path,
+    records: impl Fn(&TestBed) -> usize,
+) {
     bed.cluster
         .append_node_config("lb2", &format!("\n[acme]\ndns_command = \"{}\"\n", command.display()))
         .unwrap();
     let (_pebble, directory) = start_pebble(&bed);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let root = bed.cluster.lab.dir().join("root.pem").display().to_string();
     let account = ["certificate", "account", "--agree-terms", "--directory", &directory, "--root", &root];
     wait_for("the ACME account to be created", CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -138,7 +142,7 @@ fn wildcard_is_validated_by_dns_and_renewed_while_one_node_is_down() {
         dir.join("calls").display()
     );
     write_executable(&command, &text);
-    check_order_and_renewal(bed, &command, |bed| {
+    check_certificate_order_and_renewal(bed, &command, |bed| {
         let calls = fs::read_to_string(bed.cluster.lab.dir().join("calls")).unwrap();
         let count = |what: &str| {
             calls.lines().filter(|l| *l == format!("{what} _acme-challenge.intern.example")).count()
@@ -182,7 +186,7 @@ fn nsupdate_example_completes_dns_challenges_with_bind9() {
     };
     let command = dir.join("dns");
     write_executable(&command, &example.lines().map(settings).collect::<String>());
-    check_order_and_renewal(bed, &command, |bed| {
+    check_certificate_order_and_renewal(bed, &command, |bed| {
         let mut dig = Command::new("dig");
         dig.args(["+short", &format!("@{at}"), "_acme-challenge.intern.example", "TXT"]);
         let output = bed.client().run_in_namespace(|| dig.output()).unwrap();

@@ -46,11 +46,11 @@ struct EcmpFixture {
 
 /// Returns a configuration in which each service has `servers` backends.
 fn config_with_backend_count(bed: &TestBed, servers: usize) -> ClusterConfigBuilder {
-    document_with_vips(bed, servers, &ROUTED_VIPS)
+    cluster_config_with_vips(bed, servers, &ROUTED_VIPS)
 }
 
 /// Like [`config_with_backend_count`], but the group has only the given VIPs. The services use the first one.
-fn document_with_vips(bed: &TestBed, servers: usize, vips: &[IpAddr]) -> ClusterConfigBuilder {
+fn cluster_config_with_vips(bed: &TestBed, servers: usize, vips: &[IpAddr]) -> ClusterConfigBuilder {
     let lab = &bed.cluster.lab;
     let extra = "announce = \"route\"\nall_active = true".to_owned();
     let group = Group {
@@ -130,7 +130,7 @@ impl EcmpFixture {
             std::fs::write(file, known.replace(&peer, "")).unwrap();
             bed.cluster.start(node).unwrap();
         }
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.cluster.apply_config("lb1", &config_with_backend_count(&bed, 3)).unwrap();
         bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let mut site = EcmpFixture {
@@ -287,14 +287,14 @@ impl EcmpFixture {
         let count = self.test_bed.cluster.running_nodes().len();
         self.test_bed.cluster.apply_config(&survivor, &config_with_backend_count(&self.test_bed, 4)).unwrap();
         self.test_bed.cluster.sigkill(&victim);
-        let reduced = document_with_vips(&self.test_bed, 4, &ROUTED_VIPS[..1]);
+        let reduced = cluster_config_with_vips(&self.test_bed, 4, &ROUTED_VIPS[..1]);
         // The killed balancer may have been the Raft leader.
         wait_for("the VIP to be removed", CLUSTER_STATE_WAIT_TIMEOUT, || {
             self.test_bed.cluster.apply_config(&survivor, &reduced).map_err(|error| error.to_string())
         })
         .unwrap();
         self.test_bed.cluster.start(&victim).unwrap();
-        self.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        self.test_bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         self.wait_for_active_balancers(count);
     }
 
@@ -308,7 +308,7 @@ impl EcmpFixture {
         assert!(joined.stderr.contains("will join as soon as it sends heartbeats"), "{joined:?}");
         self.test_bed.cluster.start(name).unwrap();
         let count = self.test_bed.cluster.running_nodes().len();
-        self.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        self.test_bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         self.wait_for_active_balancers(count);
     }
 }

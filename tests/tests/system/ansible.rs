@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{MachineUsage, TestBed, toml_with_extra_service};
 
@@ -52,7 +52,7 @@ fn playbooks_apply_idempotently_and_update_backends_one_at_a_time() {
     assert!(UPDATE_PLAYBOOK.contains(work), "{UPDATE_PLAYBOOK}");
     let list_backends_task = format!(
         "ansible.builtin.shell: {} backend list --json --node unix:{{{{ komainu_socket }}}} >{{{{ inventory_hostname }}}}\n",
-        find_test_binary().unwrap().display()
+        find_binary_under_test().unwrap().display()
     );
     let machines = ["be1", "be2"].map(|name| bed.host(name).ipv4_address(SERVICE_SEGMENT).to_string());
     let inventory = format!("[servers]\n{}\n[balancer]\nlb1\n", machines.join("\n"));

@@ -6,7 +6,9 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, tcp_echo_address, web_document};
+use komainu_tests::{
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, standard_web_cluster_config, tcp_echo_address,
+};
 
 use crate::traffic::{start_forwarding_cluster, start_web_with_lenient_checks};
 
@@ -17,9 +19,9 @@ const CONNECTION_COUNT: usize = 48;
 
 /// Starts the standard cluster with longer health check timeouts. On a busy machine a healthy
 /// backend has taken 600 ms to respond.
-fn start_with_slow_checks() -> TestBed {
+fn start_with_long_check_timeouts() -> TestBed {
     start_forwarding_cluster(MachineUsage::Shared, |lab| {
-        let mut document = web_document(lab);
+        let mut document = standard_web_cluster_config(lab);
         for service in document.services_mut() {
             let slow = service.health_toml.replace("_ms = 400", "_ms = 1000");
             assert_ne!(slow, service.health_toml, "{}", service.name);
@@ -70,7 +72,7 @@ fn owner_applies_health_changes_while_its_log_output_is_blocked() {
             pipe
         })
         .collect();
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     bed.backends.get_mut("be2").unwrap().kill();
     bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.send_requests_until("be2 to get no requests", |t| t.failed == 0 && t.count_for_backend("be2") == 0);
@@ -93,7 +95,7 @@ fn backend_that_returns_503_is_down_and_status_shows_the_reason() {
 }
 
 fn connections_to_healthy_backends_survive_the_failure_of_another() {
-    let mut bed = start_with_slow_checks();
+    let mut bed = start_with_long_check_timeouts();
     let old =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();
@@ -109,7 +111,7 @@ fn connections_to_healthy_backends_survive_the_failure_of_another() {
 }
 
 fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failover() {
-    let mut bed = start_with_slow_checks();
+    let mut bed = start_with_long_check_timeouts();
     let old =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();

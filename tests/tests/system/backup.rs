@@ -18,7 +18,7 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
     let (file, passphrase, wrong) = (path("site.backup"), path("passphrase"), path("wrong"));
     std::fs::write(&passphrase, "correct horse battery\n").unwrap();
     std::fs::write(&wrong, "correct horse\n").unwrap();
-    let mut add = std::process::Command::new(komainu_lab::cluster::find_test_binary().unwrap());
+    let mut add = std::process::Command::new(komainu_lab::cluster::find_binary_under_test().unwrap());
     add.args(["user", "add", "alice", "--role", "operator", "--node"]);
     add.arg(format!("unix:{}", path("lb1/run/admin.sock")));
     let mut add = add.stdin(std::process::Stdio::piped()).spawn().unwrap();
@@ -69,7 +69,7 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
     assert_eq!(std::fs::read_to_string(&key_file).unwrap(), key);
 
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let document = node_file.with_file_name("services.toml").display().to_string();
     bed.cluster.cli_expect_success("lb1", &["apply", &document]).unwrap();
     let body = |text: &str| text.lines().skip(1).collect::<Vec<_>>().join("\n");

@@ -6,7 +6,9 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, tcp_echo_address, web_document};
+use komainu_tests::{
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, standard_web_cluster_config, tcp_echo_address,
+};
 use serde_json::Value;
 
 use crate::traffic::{start_forwarding_cluster, start_web_with_lenient_checks, with_lenient_health_checks};
@@ -30,7 +32,7 @@ fn backend_json_field(bed: &TestBed, backend: &str, name: &str) -> Value {
 #[test]
 fn backup_backend_serves_only_while_no_primary_backend_is_available() {
     let bed = start_web_with_lenient_checks();
-    let document = with_lenient_health_checks(web_document(&bed.cluster.lab)).to_toml();
+    let document = with_lenient_health_checks(standard_web_cluster_config(&bed.cluster.lab)).to_toml();
     let talk = document.find("name = \"talk\"").unwrap();
     let (before, after) = document.split_at(talk);
     let document =
@@ -53,7 +55,7 @@ fn backup_backend_serves_only_while_no_primary_backend_is_available() {
         })
         .unwrap()
     };
-    let notice = |status: &Status| status.has_warning_about("service_on_backups", "talk");
+    let notice = |status: &Status| status.has_warning_for_subject("service_on_backups", "talk");
     drop(all_at(&["be1", "be2"]));
     assert!(!notice(&bed.cluster.status("lb2").unwrap()));
     bed.cluster.cli_expect_success("lb1", &["backend", "drain", "talk/be1"]).unwrap();
@@ -70,10 +72,10 @@ fn backup_backend_serves_only_while_no_primary_backend_is_available() {
     assert!(report.iter().all(|c| c.error.is_none() && c.backend == "be3"), "{report:?}");
 }
 
-/// Returns [`web_document`] with health checks that survive a stall, but detect a dead backend
+/// Returns [`standard_web_cluster_config`] with health checks that survive a stall, but detect a dead backend
 /// within a few seconds.
 fn config_with_lenient_checks(lab: &Lab) -> ClusterConfigBuilder {
-    let mut document = web_document(lab);
+    let mut document = standard_web_cluster_config(lab);
     for service in document.services_mut() {
         service.health_toml = service.health_toml.replace("fall = 3", "fall = 7");
     }

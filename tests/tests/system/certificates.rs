@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Service, http_check_toml};
 use komainu_lab::cluster::{
-    CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, ClusterConfigBuilder, Status, find_test_binary, wait_for,
+    CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, ClusterConfigBuilder, Status, find_binary_under_test, wait_for,
 };
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS};
 use komainu_lab::topology::SERVICE_SEGMENT;
@@ -58,7 +58,7 @@ fn restart_proxies(bed: &TestBed, cookie: &str) {
         .to_toml()
         .replace("tls = true", &format!("tls = true\ncookie = \"{cookie}\""));
     bed.cluster.try_apply_config("lb1", &changed).unwrap().require_success("apply").unwrap();
-    http_service::wait_for_replaced_proxies(bed, &old);
+    http_service::wait_until_proxies_are_replaced(bed, &old);
 }
 
 /// Regression test: certificate files written by `cat`, editors, Windows and appliances were
@@ -168,7 +168,10 @@ fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
         .cluster
         .try_apply_config("lb1", &(https_site_config(&bed.cluster.lab).to_toml() + &servers))
         .unwrap();
-    assert!(refused.stderr.contains("n0") && refused.stderr.contains("more errors; fix these first"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("n0") && refused.stderr.contains("more errors; fix these first"),
+        "{refused:?}"
+    );
 }
 
 /// Returns the total size of the files under `dir`, in bytes.
@@ -186,7 +189,7 @@ fn mount_private_sbin(bed: &mut TestBed, node: &str) -> PathBuf {
     let dir = bed.cluster.lab.dir().join(format!("sbin-{node}"));
     fs::create_dir(&dir).unwrap();
     let program = dir.with_extension("sh");
-    let (own, real) = (dir.display(), find_test_binary().unwrap());
+    let (own, real) = (dir.display(), find_binary_under_test().unwrap());
     let text = format!(
         "#!/bin/sh\nexec unshare --mount --propagation private sh -c 'mount --bind {own} /usr/sbin && exec \"$0\" \"$@\"' {} \"$@\"\n",
         real.display()
@@ -222,7 +225,7 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     add_certificate(&bed, "wit", "short", &files).require_success("certificate add").unwrap();
 
     for node in ["lb1", "lb2"] {
-        let named = |s: &Status| s.has_warning_about("certificate_not_loaded", "short");
+        let named = |s: &Status| s.has_warning_for_subject("certificate_not_loaded", "short");
         bed.cluster
             .wait_for_status(
                 node,
@@ -238,7 +241,7 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     let owner = bed.wait_for_owner();
     bed.cluster.sigkill(&owner);
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     http_service::wait_for_proxy_up(&bed, &owner, 2);
     for _ in 0..2 {
         let before = bed.wait_for_owner();

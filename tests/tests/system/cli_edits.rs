@@ -46,7 +46,7 @@ fn wait_until_served(bed: &TestBed, port: u16) {
 fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let (vip, snat) = (vip(0), addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0]);
     let add_group = format!("group add web --vip {vip} --snat {snat}");
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use komainu_lab::cluster::{
-    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, NodeSpec, find_test_binary, wait_for,
+    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, NodeSpec, find_binary_under_test, wait_for,
 };
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
@@ -12,14 +12,15 @@ use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
     GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestRunPermit,
-    VIP_PROBE_INTERVAL, configured_data_path, http_address, vip, web_document, with_tolerant_health_checks,
+    VIP_PROBE_INTERVAL, configured_data_path, http_address, standard_web_cluster_config, vip,
+    with_tolerant_health_checks,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// Returns the standard configuration ([`web_document`]) with health checks that tolerate a busy
+/// Returns the standard configuration ([`standard_web_cluster_config`]) with health checks that tolerate a busy
 /// test machine.
 pub fn web_config_with_lenient_checks(lab: &Lab) -> ClusterConfigBuilder {
-    let mut document = web_document(lab);
+    let mut document = standard_web_cluster_config(lab);
     for service in document.services_mut() {
         *service = with_tolerant_health_checks(service.clone());
     }
@@ -59,7 +60,7 @@ fn configuration_survives_a_restart_of_the_whole_cluster() {
             }
         }
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         for name in bed.cluster.node_names() {
             bed.cluster
                 .wait_for_status(&name, "the configuration to be restored", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
@@ -89,7 +90,7 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
     let stop = AtomicBool::new(false);
     let socket_of = |name: &str| format!("unix:{}/{name}/run/admin.sock", bed.cluster.lab.dir().display());
     let sockets = ["lb1", "lb2", "wit"].map(socket_of);
-    let binary = find_test_binary().unwrap();
+    let binary = find_binary_under_test().unwrap();
     std::thread::scope(|scope| {
         // This thread keeps increasing a backend's weight. If the final weight is lower than the
         // last acknowledged weight, the cluster has lost a change.
@@ -123,7 +124,7 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
             .unwrap();
             bed.cluster.sigkill(victim);
             bed.cluster.start(victim).unwrap();
-            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+            bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         }
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
@@ -133,7 +134,7 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
         bed.cluster.sigkill(&name);
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let (least, most) = (acknowledged.load(Ordering::SeqCst), tried.load(Ordering::SeqCst));
     assert!(least > 5, "only {least} changes were acknowledged");
     for name in bed.cluster.node_names() {
@@ -171,7 +172,7 @@ fn single_node_serves_and_keeps_its_configuration_across_a_restart() {
         }
         bed.cluster.sigkill("lb1");
         bed.cluster.start("lb1").unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.wait_for_owner();
         bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
@@ -201,7 +202,7 @@ fn full_disk_is_reported_by_the_failed_command_and_by_komainu_check() {
     let alone = StandardTopology { balancer_count: 1, has_witness: false, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, alone);
     let disk = SmallDisk::mount(bed.cluster.data_dir_path("lb1"));
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     let mut filler = std::fs::File::create(disk.0.join("filler")).unwrap();
     let full = std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
@@ -317,7 +318,8 @@ fn nodes_leave_and_join_while_the_others_serve() {
     let _servers = standard::start_backend_servers(&lab).unwrap();
     let watch = VipMonitor::start(&lab, &[vip(0), vip(1)], VIP_PROBE_INTERVAL).unwrap();
     let mut cluster =
-        Cluster::without_nodes(lab, find_test_binary().unwrap(), configured_data_path().as_deref()).unwrap();
+        Cluster::new_empty_cluster(lab, find_binary_under_test().unwrap(), configured_data_path().as_deref())
+            .unwrap();
     let founders = [("lb1", 1), ("lb2", 2), ("wit", 3)];
     let peers_of = |own: &str| -> Vec<(String, u64)> {
         founders.iter().filter(|(h, _)| *h != own).map(|(h, id)| ((*h).to_owned(), *id)).collect()
@@ -333,7 +335,7 @@ fn nodes_leave_and_join_while_the_others_serve() {
         cluster.add_node(&spec).unwrap();
     }
     cluster.start_all().unwrap();
-    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let document = web_config_with_lenient_checks(&cluster.lab);
     cluster.apply_config("lb1", &document).unwrap();
     cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
@@ -361,7 +363,7 @@ fn nodes_leave_and_join_while_the_others_serve() {
     // eBPF program alone can take that long.
     cluster.wait_for_log_line("lb3", &["data path started"], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     cluster.cli_expect_success("wit", &["node", "join", "4", "lb3", &address]).unwrap();
-    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     // The new node can become the owner.
@@ -403,7 +405,7 @@ fn node_that_lost_its_disk_rejoins_as_a_new_member() {
     bed.cluster.sigkill(&victim);
     bed.cluster.wipe_data_dir(&victim).unwrap();
     bed.cluster.start(&victim).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(export_config(&bed, &victim), export_config(&bed, &owner));
     bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.sigkill(&owner);
@@ -420,7 +422,7 @@ fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
     bed.cluster.sigkill("wit");
     bed.cluster.sigkill(&other);
     wait_for("the owner to stop answering for the VIP", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let claims = bed.count_vip_claims_over_probes(75);
+        let claims = bed.probe_vips_and_count_claims(75);
         if claims == 0 { Ok(()) } else { Err(format!("{claims} claims")) }
     })
     .unwrap();
@@ -442,7 +444,7 @@ fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
     // Regression test: if the owner was one of the dead nodes, the surviving node reported it as
     // the owner indefinitely.
     bed.cluster.start(&other).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.sigkill("wit");
     bed.cluster.sigkill(&owner);
     bed.cluster

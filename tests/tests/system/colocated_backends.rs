@@ -13,12 +13,12 @@ use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_lab::{Host, Lab};
 use komainu_tests::{
     GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, configured_data_path,
-    http_address, tcp_echo_address, udp_echo_address, vip, web_document,
+    http_address, standard_web_cluster_config, tcp_echo_address, udp_echo_address, vip,
 };
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
 use crate::traffic::{
-    TOPOLOGY_WITH_INSIDE_AND_ROUTER, UDP_FLOW_COUNT, assert_fragmented_datagrams_are_answered,
+    BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, UDP_FLOW_COUNT, assert_fragmented_datagrams_are_answered,
     ports_for_mode, start_all_modes_cluster, wait_for_backends,
 };
 
@@ -36,10 +36,10 @@ const LENIENT_HEALTH_CHECK_TOML: &str = "interval_ms = 1000\ntimeout_ms = 1000\n
 /// busy with other tests.
 const FLOW_SYNC_DELAY: Duration = Duration::from_millis(100);
 
-/// Returns [`web_document`] with an additional backend on each balancer.
+/// Returns [`standard_web_cluster_config`] with an additional backend on each balancer.
 fn config_with_backends_on_balancers(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = ClusterConfigBuilder::default().with_group(komainu_lab::standard::web_group(lab));
-    for mut service in web_document(lab).services().to_vec() {
+    for mut service in standard_web_cluster_config(lab).services().to_vec() {
         let port = service.backends[0].1.port();
         for name in BALANCER_NAMES {
             let host = lab.host(name);
@@ -241,7 +241,7 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
     );
 
     bed.cluster.start(&second).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &second]).unwrap();
     assert_eq!(bed.wait_for_owner_other_than(&first), second);
     assert_connections_alive(&connections, "after the killed node returned");
@@ -345,7 +345,11 @@ komainu_tests::system_on_every_lane!(
 
 #[test]
 fn backend_on_a_balancer_is_rejected_in_dsr_and_transparent_nat() {
-    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, web_document);
+    let bed = TestBed::start(
+        MachineUsage::Shared,
+        BACKEND_NETWORK_AND_ROUTER_TOPOLOGY,
+        standard_web_cluster_config,
+    );
     let own = bed.host("lb1").ipv4_address(SERVICE_SEGMENT);
     for mode in ["dsr", "nat-transparent"] {
         let document = komainu_tests::toml_with_extra_service(&bed.cluster.lab, |service| {

@@ -6,15 +6,15 @@ use komainu_lab::Lab;
 use komainu_lab::StandardTopology;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{
-    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, NodeSpec, find_test_binary, wait_for,
+    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, NodeSpec, find_binary_under_test, wait_for,
 };
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::{PingerReport, Pingers};
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, TestRunPermit, http_address, tcp_echo_address,
-    toml_with_extra_service, vip, web_document,
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, TestRunPermit, http_address, standard_web_cluster_config,
+    tcp_echo_address, toml_with_extra_service, vip,
 };
 
 use crate::cluster::{start_with_lenient_health_checks, web_config_with_lenient_checks};
@@ -130,7 +130,7 @@ fn invalid_configuration_is_rejected_with_the_field_name_and_changes_nothing() {
     for (what, change, words) in INVALID_SERVICES {
         refused(what, &toml_with_extra_service(&bed.cluster.lab, change), words);
     }
-    let base = web_document(&bed.cluster.lab).to_toml();
+    let base = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let replaced = |from: &str, to: &str| {
         assert!(base.contains(from), "expected {from} in {base}");
         base.replacen(from, to, 1)
@@ -187,7 +187,7 @@ fn write_lab_file(bed: &TestBed, name: &str, text: &str) -> String {
 /// Regression test: changing a backend's port reset all 30 open connections without any warning.
 #[test]
 fn apply_warns_exactly_when_a_change_closes_connections() {
-    const ALL_BACKENDS_PREFIX: &str = "be";
+    const COMMON_BACKEND_NAME_PREFIX: &str = "be";
     let bed = start_with_lenient_health_checks(MachineUsage::Shared);
     let lab = &bed.cluster.lab;
     let edited = |edit: fn(&mut Service)| {
@@ -214,7 +214,7 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
         (
             base.replace(&snat, &other),
             "closes the open connections that use it as their source address",
-            ALL_BACKENDS_PREFIX,
+            COMMON_BACKEND_NAME_PREFIX,
         ),
     ];
     for (i, (toml, message, hit)) in cases.iter().enumerate() {
@@ -257,7 +257,7 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
 #[test]
 fn address_of_a_node_is_rejected_as_a_vip() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
-    let base = web_document(&bed.cluster.lab).to_toml();
+    let base = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let (own, peer) =
         (bed.host("lb1").ipv4_address(SERVICE_SEGMENT), bed.cluster.cluster_address("lb2").ip());
     for (address, words) in
@@ -330,7 +330,7 @@ fn check_and_run_commands_reject_an_invalid_node_file() {
         &StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() }.topology(),
     )
     .unwrap();
-    let mut cluster = Cluster::without_nodes(lab, find_test_binary().unwrap(), None).unwrap();
+    let mut cluster = Cluster::new_empty_cluster(lab, find_binary_under_test().unwrap(), None).unwrap();
     cluster
         .add_node(&NodeSpec {
             host: "lb1".into(),

@@ -10,13 +10,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::{Service, http_check_toml};
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, find_test_binary, wait_for};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, find_binary_under_test, wait_for,
+};
 use komainu_lab::process::Process;
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::{Lab, standard};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, http_service, vip, web_document};
+use komainu_tests::{MachineUsage, TestBed, http_service, standard_web_cluster_config, vip};
 
 use crate::acme_dns::start_pebble;
 use crate::alerts::{self, start_webhook_receiver};
@@ -45,9 +47,9 @@ fn start_cluster(machine: MachineUsage, more: &str) -> TestBed {
         bed.cluster.append_node_config(&node, &format!("{more}{listen}")).unwrap();
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for (name, role) in [("alice", "admin"), ("bob", "operator"), ("carol", "viewer")] {
-        let mut command = Command::new(find_test_binary().unwrap());
+        let mut command = Command::new(find_binary_under_test().unwrap());
         command
             .args(["user", "add", name, "--role", role, "--node", &admin_socket_address(&bed)])
             .stdin(Stdio::piped());
@@ -77,7 +79,7 @@ fn browser_script_command(bed: &TestBed, name: &str) -> Command {
 
 /// Returns a configuration with one HTTP service and two Layer 4 services.
 fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
-    let others = web_document(lab);
+    let others = standard_web_cluster_config(lab);
     let other = |name: &str| others.services().iter().find(|s| s.name == name).unwrap().clone();
     let shop = http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]");
     ClusterConfigBuilder::default()
@@ -210,7 +212,7 @@ fn site_is_set_up_from_an_empty_cluster_with_forms_only() {
 #[ignore = "needs Node.js: make console-test"]
 fn five_hundred_open_console_pages_cause_no_failover() {
     let mut bed = start_cluster(MachineUsage::Exclusive, "[timing]\nprofile = \"fast\"\n");
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     let epoch = bed.cluster.status(&owner).unwrap().groups[0].epoch;
     let stream = bed.start_udp_stream();
     let mut command = browser_script_command(&bed, "pages.cjs");

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::{is_monitor, process_exists};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, web_document};
+use komainu_tests::{
+    DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, standard_web_cluster_config,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -19,7 +21,7 @@ fn start_with_long_leases() -> (TestBed, String) {
     for node in ["lb1", "lb2", "wit"] {
         bed.cluster.append_node_config(node, LONG_LEASE_TIMING).unwrap();
     }
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     bed.cluster
         .wait_for_status(&owner, "the owner to become the leader", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.leader == Some(s.node.id)
@@ -91,15 +93,15 @@ fn death_notice_from_the_leader_allows_an_immediate_election() {
     assert!(
         last < taken,
         "{owner} answered after {other} had taken over:\n{}",
-        claim_log.format_claims_near_time(taken, VOTE_PROMISE_DURATION)
+        claim_log.format_vip_claims_around(taken, VOTE_PROMISE_DURATION)
     );
     wait_for_monitor_exit(pid);
     assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
-    println!("longest gap {:?}", stream.stop().longest_gap_after(killed));
+    println!("longest gap {:?}", stream.stop().longest_packet_loss_after(killed));
     // The node rejoins normally, and the notice about its old process's death does not affect the
     // new process.
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), other);
 }
 
@@ -111,7 +113,7 @@ fn death_notice_is_sent_before_the_kernel_has_freed_the_process() {
     // Run without other tests, because the death notice must be logged and read while the kernel
     // tears down the process, which takes only tens of milliseconds.
     let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, sizes);
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     let other = bed.other_balancer(&owner);
     wait_for_crash_monitor(&bed, &owner);
     let pid = bed.cluster.node_process(&owner).pid();
@@ -160,7 +162,7 @@ fn immediate_restart_of_a_killed_owner_never_causes_two_owners() {
         let owner = bed.wait_for_owner();
         bed.cluster.sigkill(&owner);
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.wait_for_owner();
         assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
         bed.vip_claims().assert_one_owner();
@@ -242,7 +244,7 @@ fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     let (mut bed, owner) = start_with_long_leases();
     let other = bed.other_balancer(&owner);
     wait_for_crash_monitor(&bed, &owner);
-    let killed = bed.cluster.kill_without_death_notice(&owner);
+    let killed = bed.cluster.kill_daemon_and_monitor(&owner);
     let taken = wait_for_vip_claim(&bed, &other, killed);
     // Allow for one heartbeat interval. The nodes' promise not to vote for a new leader runs from
     // the last heartbeat, which may have been sent that long before the kill.

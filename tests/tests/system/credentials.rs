@@ -51,7 +51,7 @@ impl AdminApiFixture {
             site.generate_certificate(&["client", role, "--role", role]);
         }
         site.test_bed.cluster.start_all().unwrap();
-        site.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        site.test_bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         site
     }
 
@@ -118,13 +118,13 @@ impl AdminApiFixture {
         socket.set_nodelay(true).unwrap();
         let session = ClientConnection::new(Arc::new(config), address.into()).unwrap();
         let mut connection = StreamOwned::new(session, socket);
-        assert!(serves_request(&mut connection), "{user} failed to connect");
+        assert!(admin_api_responds_on_connection(&mut connection), "{user} failed to connect");
         connection
     }
 
     /// Opens streaming `/v1/Events` requests to `lb2` as `user`, and then calls `action`. Asserts
     /// that the node closes the streams.
-    fn expect_streams_closed_by(&self, user: &str, action: impl FnOnce()) {
+    fn assert_action_closes_event_streams(&self, user: &str, action: impl FnOnce()) {
         let (client, tls) = (self.test_bed.client(), &self.tls_dir);
         let url = format!("{}/v1/Events?follow=true", self.url("lb2"));
         std::thread::scope(|scope| {
@@ -168,7 +168,7 @@ impl AdminApiFixture {
 type TlsConnection = StreamOwned<ClientConnection, TcpStream>;
 
 /// Returns whether the node responds to a request on an open connection.
-fn serves_request(connection: &mut TlsConnection) -> bool {
+fn admin_api_responds_on_connection(connection: &mut TlsConnection) -> bool {
     connection.write_all(b"GET /v1/Version HTTP/1.1\r\nhost: lb1\r\n\r\n").is_ok()
         && BufReader::new(connection).lines().map_while(Result::ok).any(|line| line.starts_with('{'))
 }
@@ -199,7 +199,7 @@ fn roles_limit_what_callers_see_and_change() {
         ("role spelling", check_role_name_parsing),
         ("removed protection", check_removing_access_control),
         ("hidden tokens", check_secrets_are_redacted),
-        ("pending custom rules", check_unconfirmed_rules_need_admin),
+        ("pending custom rules", check_pending_rule_change_permissions),
         ("connection limit", check_connection_limit),
     ]);
 }
@@ -207,9 +207,12 @@ fn roles_limit_what_callers_see_and_change() {
 fn check_connection_limit(site: &mut AdminApiFixture) {
     let mut admin = site.open_connection("admin");
     let mut viewers: Vec<TlsConnection> = (0..=128).map(|_| site.open_connection("viewer")).collect();
-    assert!(!serves_request(&mut viewers[0]), "the oldest of 129 connections is still open");
-    assert!(serves_request(&mut viewers[1]), "a connection within the limit was closed");
-    assert!(serves_request(&mut admin), "a viewer displaced an admin");
+    assert!(
+        !admin_api_responds_on_connection(&mut viewers[0]),
+        "the oldest of 129 connections is still open"
+    );
+    assert!(admin_api_responds_on_connection(&mut viewers[1]), "a connection within the limit was closed");
+    assert!(admin_api_responds_on_connection(&mut admin), "a viewer displaced an admin");
 }
 
 fn check_certificate_lifetime(site: &mut AdminApiFixture) {
@@ -249,7 +252,7 @@ fn check_revocation(site: &mut AdminApiFixture) {
             .contains("hexadecimal")
     );
 
-    site.expect_streams_closed_by("alice", || drop(site.run_cli_expecting(true, "admin", &revoke)));
+    site.assert_action_closes_event_streams("alice", || drop(site.run_cli_expecting(true, "admin", &revoke)));
     for node in ["lb1", "lb2"] {
         assert!(
             !site.run_cli("alice", node, &["history"]).status.success(),
@@ -291,7 +294,7 @@ fn check_revocation(site: &mut AdminApiFixture) {
         cluster.wipe_data_dir(&node).unwrap();
     }
     cluster.start_all().unwrap();
-    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     site.wait_for_user_access(true, "alice", "lb1");
     let restore = ["backup", "restore", &backup, "--cluster-only", "--passphrase-file", &passphrase];
     site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
@@ -317,7 +320,9 @@ fn check_ca_reload(site: &mut AdminApiFixture) {
         .unwrap();
     site.wait_for_user_access(true, "carol", "lb2");
 
-    site.expect_streams_closed_by("admin", || fs::write(&ca_file, new_ca.certificate_pem()).unwrap());
+    site.assert_action_closes_event_streams("admin", || {
+        fs::write(&ca_file, new_ca.certificate_pem()).unwrap()
+    });
     assert!(!site.run_cli("admin", "lb2", &["history"]).status.success(), "the old CA is still trusted");
     site.wait_for_user_access(true, "carol", "lb2");
 }
@@ -427,7 +432,7 @@ fn check_secrets_are_redacted(site: &mut AdminApiFixture) {
     }
 }
 
-fn check_unconfirmed_rules_need_admin(site: &mut AdminApiFixture) {
+fn check_pending_rule_change_permissions(site: &mut AdminApiFixture) {
     let rule = "http.haproxy = [\"http-request set-header X-Rule 1\"]";
     let pending = ["--confirm-within", "10m"];
     site.apply(true, "admin", &http_service_config(""), &[]);

@@ -31,7 +31,7 @@ fn nat_service_with_node_backend(lab: &Lab, node: &str, name: &str, port: u16, b
     }
 }
 
-fn all_ports_document(lab: &Lab, node: &str) -> ClusterConfigBuilder {
+fn config_forwarding_all_ports(lab: &Lab, node: &str) -> ClusterConfigBuilder {
     let service =
         Service { port_range_end: Some(u16::MAX), ..nat_service_with_node_backend(lab, node, "all", 1, 0) };
     ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(service)
@@ -39,7 +39,7 @@ fn all_ports_document(lab: &Lab, node: &str) -> ClusterConfigBuilder {
 
 /// Sends a plain HTTP request. Returns `true` if the listener sends any reply, even a TLS alert,
 /// and `false` if it closes the connection without one.
-fn gets_reply(address: SocketAddr) -> std::io::Result<bool> {
+fn listener_replies_to_http_request(address: SocketAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let sent = stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: lab\r\n\r\n");
@@ -53,7 +53,7 @@ fn gets_reply(address: SocketAddr) -> std::io::Result<bool> {
 fn wait_for_listener(bed: &TestBed, address: SocketAddr, replies: bool) {
     let what = format!("{address} to {}", if replies { "reply" } else { "close the connection" });
     wait_for(&what, CLUSTER_STATE_WAIT_TIMEOUT, || {
-        match bed.client().run_in_namespace(|| gets_reply(address)) {
+        match bed.client().run_in_namespace(|| listener_replies_to_http_request(address)) {
             Ok(replied) if replied == replies => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -79,12 +79,12 @@ fn port_range_does_not_publish_the_daemons_listeners() {
         bed.cluster.append_node_config(node, &tables).unwrap();
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     // One of the two backends is the owner itself, and the other is the standby.
     for node in BALANCER_NAMES {
         let (lab, address) = (&bed.cluster.lab, bed.host(node).ipv4_address(SERVICE_SEGMENT));
-        bed.cluster.apply_config("lb1", &all_ports_document(lab, node)).unwrap();
+        bed.cluster.apply_config("lb1", &config_forwarding_all_ports(lab, node)).unwrap();
         bed.wait_for_owner();
         for port in [METRICS_PORT, CONSOLE_PORT, ADMIN_PORT] {
             wait_for_listener(&bed, (address, port).into(), true);
@@ -92,7 +92,9 @@ fn port_range_does_not_publish_the_daemons_listeners() {
         }
 
         let published = nat_service_with_node_backend(lab, node, "metrics", VIP_METRICS_PORT, METRICS_PORT);
-        bed.cluster.apply_config("lb1", &all_ports_document(lab, node).with_service(published)).unwrap();
+        bed.cluster
+            .apply_config("lb1", &config_forwarding_all_ports(lab, node).with_service(published))
+            .unwrap();
         wait_for_listener(&bed, (vip(0), VIP_METRICS_PORT).into(), true);
         wait_for_listener(&bed, (vip(0), CONSOLE_PORT).into(), false);
     }

@@ -13,7 +13,7 @@ fn demo_succeeds_and_prints_its_measurements_in_the_last_line() {
         komainu_lab::StandardTopology { service_segment_backend_count: 0, ..Default::default() },
     );
     let start = Instant::now();
-    let output = Command::new(komainu_lab::cluster::find_test_binary().unwrap())
+    let output = Command::new(komainu_lab::cluster::find_binary_under_test().unwrap())
         .args(["demo", "--json"])
         .output()
         .unwrap();

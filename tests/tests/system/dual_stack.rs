@@ -9,8 +9,8 @@ use komainu_lab::traffic::http::{RequestCounts, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, tcp_echo_address, vip, web_document,
-    with_tolerant_health_checks,
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, standard_web_cluster_config, tcp_echo_address,
+    vip, with_tolerant_health_checks,
 };
 
 use crate::traffic::start_forwarding_cluster;
@@ -19,10 +19,10 @@ const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// Enough connections that each of three backends gets some.
 const CONNECTION_COUNT: usize = 48;
 
-/// Returns [`web_document`] with tolerant health checks, so that connections survive on a busy
+/// Returns [`standard_web_cluster_config`] with tolerant health checks, so that connections survive on a busy
 /// machine.
 fn tolerant_web_config(lab: &Lab) -> ClusterConfigBuilder {
-    let mut document = web_document(lab);
+    let mut document = standard_web_cluster_config(lab);
     for service in document.services_mut().iter_mut().filter(|s| s.name.starts_with("talk")) {
         *service = with_tolerant_health_checks(service.clone());
     }

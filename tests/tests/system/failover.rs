@@ -8,8 +8,8 @@ use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
 use komainu_lab::vip_monitor::ClaimKind;
 use komainu_tests::{
-    DEATH_NOTICE_LOG, GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, udp_echo_address,
-    vip, web_document,
+    DEATH_NOTICE_LOG, GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address,
+    standard_web_cluster_config, udp_echo_address, vip,
 };
 use nix::sys::signal::Signal;
 
@@ -44,7 +44,7 @@ impl PacketLossByRound {
         println!("{what}: {} of {} lost", report.lost_datagrams(), report.sent);
         let account = report.gaps.first().map_or_else(String::new, |first| {
             let around =
-                bed.vip_claims().format_claims_near_time(first.started_at, Duration::from_millis(60));
+                bed.vip_claims().format_vip_claims_around(first.started_at, Duration::from_millis(60));
             let drops = bed.cluster.running_nodes().into_iter().map(|name| match bed.cluster.status(&name) {
                 Ok(status) => format!("{name} dropped {:?}\n", status.drops),
                 Err(e) => format!("{name}: {e}\n"),
@@ -83,11 +83,11 @@ fn measure_outages_after_kills(bed: &mut TestBed, kill: fn(&mut Cluster, &str) -
         let after = bed.wait_for_owner_other_than(&owner);
         assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
         let report = stream.stop();
-        let gap = report.longest_gap_after(killed);
+        let gap = report.longest_packet_loss_after(killed);
         println!("{owner} -> {after}: {gap:?}, {} lost", report.lost_datagrams());
         gaps.push(gap);
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), after, "the VIPs moved back without a switchover");
     }
     gaps.sort();
@@ -95,14 +95,14 @@ fn measure_outages_after_kills(bed: &mut TestBed, kill: fn(&mut Cluster, &str) -
     gaps
 }
 
-fn assert_median_within_300_ms(gaps: &[Duration]) {
+fn assert_outages_within_limits(gaps: &[Duration]) {
     let median = gaps[gaps.len() / 2];
     assert!(median <= MEDIAN_OUTAGE_LIMIT, "median of {gaps:?} is above {MEDIAN_OUTAGE_LIMIT:?}");
     assert!(gaps[gaps.len() - 1] <= MAX_OUTAGE, "{gaps:?}");
 }
 
 fn owner_killed_with_sigkill_is_replaced_within_300_ms() {
-    assert_median_within_300_ms(&measure_outages_after_kills(
+    assert_outages_within_limits(&measure_outages_after_kills(
         &mut TestBed::start_web_cluster(MachineUsage::Exclusive),
         Cluster::sigkill,
     ));
@@ -113,7 +113,7 @@ fn owner_killed_with_sigkill_is_replaced_within_300_ms() {
 #[test]
 fn owner_killed_with_its_monitor_process_is_replaced_within_300_ms() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
-    assert_median_within_300_ms(&measure_outages_after_kills(&mut bed, Cluster::kill_without_death_notice));
+    assert_outages_within_limits(&measure_outages_after_kills(&mut bed, Cluster::kill_daemon_and_monitor));
     for node in ["lb1", "lb2", "wit"] {
         assert!(!bed.cluster.node_log(node).contains(DEATH_NOTICE_LOG), "{node} received a death notice");
     }
@@ -125,8 +125,8 @@ fn fast_timing_profile_replaces_a_dead_owner_within_150_ms() {
     for node in ["lb1", "lb2", "wit"] {
         bed.cluster.append_node_config(node, "[timing]\nprofile = \"fast\"\n").unwrap();
     }
-    bed.form_cluster(web_document);
-    let gaps = measure_outages_after_kills(&mut bed, Cluster::kill_without_death_notice);
+    bed.form_cluster(standard_web_cluster_config);
+    let gaps = measure_outages_after_kills(&mut bed, Cluster::kill_daemon_and_monitor);
     assert!(gaps[gaps.len() / 2] <= MEDIAN_OUTAGE_LIMIT / 2, "{gaps:?}");
 }
 
@@ -167,7 +167,7 @@ fn switchover_and_graceful_shutdown_lose_no_datagrams() {
         let report = stream.stop();
         rounds.add(&bed, &report, &format!("{owner} took {:?} to shut down", ended - asked));
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
     rounds.assert_nothing_lost();
 }
@@ -215,7 +215,7 @@ fn failure_of_the_standby_or_the_witness_loses_no_datagrams() {
         let report = stream.stop();
         rounds.add(&bed, &report, &format!("{victim} died"));
         bed.cluster.start(victim).unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), owner);
     }
     rounds.assert_nothing_lost();
@@ -272,7 +272,7 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
     assert!(
         last < taken,
         "{owner} answered after {other} had taken over:\n{}",
-        claim_log.format_claims_near_time(taken, DEFAULT_LEASE)
+        claim_log.format_vip_claims_around(taken, DEFAULT_LEASE)
     );
     assert!(
         last <= cut + DEFAULT_LEASE + TIMING_TOLERANCE,
@@ -292,7 +292,7 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
     assert!(report.sent > 100 && report.answered == 0, "a node forwarded without a lease: {report:?}");
 
     bed.cluster.lab.plug_cable(&owner, CLUSTER_SEGMENT).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), other);
 }
 
@@ -317,7 +317,7 @@ fn one_way_partitions_never_cause_two_owners() {
         for peer in [other.as_str(), "wit"] {
             bed.cluster.lab.heal_partition(&owner, peer, CLUSTER_SEGMENT).unwrap();
         }
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.wait_for_owner();
         bed.vip_claims().assert_one_owner();
     }
@@ -333,7 +333,7 @@ fn partitioned_balancers_that_both_reach_the_witness_have_one_owner() {
     assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     bed.vip_claims().assert_one_owner();
     bed.cluster.lab.heal_partition("lb1", "lb2", CLUSTER_SEGMENT).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let after = bed.wait_for_owner();
     println!("{owner} owned before, {after} after");
     assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT));
@@ -351,7 +351,7 @@ fn packet_loss_between_nodes_never_causes_two_owners() {
     for (a, b) in [("lb1", "lb2"), ("lb1", "wit"), ("lb2", "wit")] {
         bed.cluster.lab.heal_partition(a, b, CLUSTER_SEGMENT).unwrap();
     }
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.wait_for_owner();
     assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
@@ -385,7 +385,7 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
     assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let resumed_at = Instant::now();
     bed.cluster.send_signal_to_node(&owner, Signal::SIGCONT);
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(bed.wait_for_owner(), other);
 
@@ -407,13 +407,13 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
     assert!(
         last < taken,
         "{owner} answered after {other} had taken over:\n{}",
-        claim_log.format_claims_near_time(taken, DEFAULT_LEASE)
+        claim_log.format_vip_claims_around(taken, DEFAULT_LEASE)
     );
     assert_eq!(
         claim_log.count_claims_since(&owner, resumed_at),
         0,
         "{}",
-        claim_log.format_claims_near_time(resumed_at, TIMING_TOLERANCE)
+        claim_log.format_vip_claims_around(resumed_at, TIMING_TOLERANCE)
     );
     let report = pinned_stream.stop();
     let silence = report.gaps.last().expect("the paused owner should have stopped forwarding");
@@ -460,7 +460,7 @@ fn balancers_started_simultaneously_elect_one_owner() {
                 || bed.start_udp_stream().wait_for_replies(1, CLUSTER_STATE_WAIT_TIMEOUT)
         );
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
         bed.vip_claims().assert_one_owner();

@@ -81,7 +81,7 @@ pub fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
 }
 
 /// Creates a test bed whose balancers have a metrics endpoint, but starts no node.
-fn stopped_bed_with_metrics() -> TestBed {
+fn unstarted_test_bed_with_metrics() -> TestBed {
     let bed = TestBed::new_stopped(MachineUsage::Shared, LAB_TOPOLOGY);
     for node in ["lb1", "lb2"] {
         bed.cluster
@@ -117,7 +117,7 @@ fn thousand_connections_per_mode_survive_a_failover() {
     // Fail over in the other direction, using the flows that the new owner received from the old
     // one.
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_flow_sync(&bed, &after);
     bed.cluster.sigkill(&after);
     bed.wait_for_owner_other_than(&after);
@@ -158,7 +158,7 @@ komainu_tests::system_on_every_lane!(
 /// forwarding.
 #[test]
 fn dead_standby_is_reported_as_lagging_and_catches_up_after_a_restart() {
-    let mut bed = stopped_bed_with_metrics();
+    let mut bed = unstarted_test_bed_with_metrics();
     bed.form_cluster(|lab| echo_services_config(lab, true));
     let pool = ConnectionPool::start(bed.client(), (vip(0), 71).into(), 200, ECHO_EXCHANGE_INTERVAL).unwrap();
     pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT).unwrap();
@@ -172,7 +172,7 @@ fn dead_standby_is_reported_as_lagging_and_catches_up_after_a_restart() {
         })
         .unwrap();
     bed.cluster.start(&standby).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Retry, because the owner reports stale flow synchronisation progress until the restarted
     // standby has completed its handshake.
     wait_for(
@@ -209,7 +209,7 @@ pub fn metric_value(bed: &TestBed, node: &str, series: &str) -> u64 {
 /// bytes per flow.
 #[test]
 fn only_flows_that_hashing_cannot_reproduce_are_synchronised() {
-    let mut bed = stopped_bed_with_metrics();
+    let mut bed = unstarted_test_bed_with_metrics();
     let owner = bed.form_cluster(|lab| {
         let mut document = echo_services_config(lab, true);
         // Disable health checks. A late first check would count as a backend change, and would

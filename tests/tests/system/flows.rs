@@ -18,12 +18,12 @@ use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, a
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::{Host, Lab};
 use komainu_packet::wire::{NetworkLayer, dissect, ndp};
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document};
+use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::traffic::{
-    FORWARDING_MODES, TOPOLOGY_WITH_INSIDE_AND_ROUTER, all_modes_document, ports_for_mode,
-    wait_for_all_modes, wait_for_backends, with_lenient_health_checks,
+    BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, FORWARDING_MODES, all_forwarding_modes_config, ports_for_mode,
+    wait_for_backends, wait_until_all_modes_forward, with_lenient_health_checks,
 };
 
 /// The port of the backends that respond slowly.
@@ -119,7 +119,7 @@ const PORT_REUSE_PAUSE: Duration = Duration::from_secs(6);
 /// How long a server keeps a connection in TIME_WAIT after closing it first.
 const TIME_WAIT: Duration = Duration::from_secs(60);
 /// The port of the service `short` and of its backend.
-const SHORT_SERVICE_PORT: u16 = 8083;
+const SHORT_CONNECTIONS_SERVICE_PORT: u16 = 8083;
 
 /// Regression test: SNAT ports were reused after five seconds. A backend that closes connections
 /// first then ignored the SYN of 4 % of new connections.
@@ -127,12 +127,15 @@ fn assert_snat_ports_are_not_reused_during_time_wait(bed: &TestBed) {
     let send_peer_address = |mut stream: TcpStream| {
         let _ = stream.peer_addr().and_then(|client| write!(stream, "{client}"));
     };
-    let _server = TcpServer::start(bed.host("be1"), SHORT_SERVICE_PORT, send_peer_address);
+    let _server = TcpServer::start(bed.host("be1"), SHORT_CONNECTIONS_SERVICE_PORT, send_peer_address);
     let from = bed.client().ipv4_address(SERVICE_SEGMENT);
     let connect = |port| -> io::Result<String> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::new(from, port).into())?;
-        socket.connect_timeout(&SocketAddr::from((vip(0), SHORT_SERVICE_PORT)).into(), RESPONSE_TIMEOUT)?;
+        socket.connect_timeout(
+            &SocketAddr::from((vip(0), SHORT_CONNECTIONS_SERVICE_PORT)).into(),
+            RESPONSE_TIMEOUT,
+        )?;
         let mut stream = TcpStream::from(socket);
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut seen_as = String::new();
@@ -183,10 +186,10 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
             lab,
             "short",
             vip(0),
-            SHORT_SERVICE_PORT,
+            SHORT_CONNECTIONS_SERVICE_PORT,
             "tcp",
             "nat",
-            SHORT_SERVICE_PORT,
+            SHORT_CONNECTIONS_SERVICE_PORT,
         );
         short.backends.retain(|(name, _)| name == "be1");
         let mut document =
@@ -211,7 +214,7 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
         }
         with_lenient_health_checks(document)
     };
-    let bed = TestBed::start(MachineUsage::MostlyIdle, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
+    let bed = TestBed::start(MachineUsage::MostlyIdle, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
     let _servers = ["be1", "be2", "be3", "bi1", "bi2"]
         .map(|name| TcpServer::start(bed.host(name), SLOW_BACKEND_PORT, serve_slow_request));
     let all =
@@ -253,7 +256,11 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
 /// Regression test: with `dead_backend = "reset"`, the default, a client hung until its own
 /// timeout.
 fn clients_are_refused_immediately_when_no_backend_is_up() {
-    let mut bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, all_modes_document);
+    let mut bed = TestBed::start(
+        MachineUsage::Shared,
+        BACKEND_NETWORK_AND_ROUTER_TOPOLOGY,
+        all_forwarding_modes_config,
+    );
     bed.backends.values_mut().for_each(|server| server.kill());
     // Take the backend hosts offline, because their kernels would also refuse connections.
     for name in bed.backends.keys() {
@@ -306,7 +313,7 @@ fn allow_and_deny_lists_restrict_clients() {
     let document = |lab: &Lab| {
         let [v4, v6] = addr::remote_segment_addresses(addr::CLIENT_HOST_NUMBER);
         let start = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
-        with_lenient_health_checks(all_modes_document(lab)).services().iter().cloned().fold(
+        with_lenient_health_checks(all_forwarding_modes_config(lab)).services().iter().cloned().fold(
             start,
             |document, service| {
                 let (all, far) = if service.address.is_ipv4() { ("0.0.0.0/0", v4) } else { ("::/0", v6) };
@@ -317,8 +324,8 @@ fn allow_and_deny_lists_restrict_clients() {
             },
         )
     };
-    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
-    wait_for_all_modes(bed.client());
+    let bed = TestBed::start(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
+    wait_until_all_modes_forward(bed.client());
     let owner = bed.wait_for_owner();
     for mode in FORWARDING_MODES {
         for family in [0, 1] {
@@ -346,7 +353,7 @@ fn connection_rate_limit_affects_only_the_offending_client() {
     const CLIENT_RATE_LIMIT: u32 = 20;
     let document = |lab: &Lab| {
         let start = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
-        with_lenient_health_checks(all_modes_document(lab)).services().iter().cloned().fold(
+        with_lenient_health_checks(all_forwarding_modes_config(lab)).services().iter().cloned().fold(
             start,
             |document, service| {
                 document.with_service(Service {
@@ -356,9 +363,9 @@ fn connection_rate_limit_affects_only_the_offending_client() {
             },
         )
     };
-    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
+    let bed = TestBed::start(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
     // Requests from `client` would count towards the rate limit that is measured below.
-    wait_for_all_modes(bed.host("far"));
+    wait_until_all_modes_forward(bed.host("far"));
     for mode in FORWARDING_MODES {
         for family in [0, 1] {
             let at = SocketAddr::from((vip(family), ports_for_mode(mode).0));
@@ -382,10 +389,10 @@ fn connection_rate_limit_affects_only_the_offending_client() {
 /// Regression test: an inside VIP, which backends use as their gateway, set the router flag only in
 /// unsolicited neighbour advertisements. Its solicited advertisements cleared the flag again.
 fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER);
+    let mut bed = TestBed::new_stopped(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY);
     let file = bed.cluster.lab.dir().join("inside.pcap");
     let capture = Capture::start(&bed.cluster.lab, INSIDE_SEGMENT, &file).unwrap();
-    bed.form_cluster(|lab| with_lenient_health_checks(all_modes_document(lab)));
+    bed.form_cluster(|lab| with_lenient_health_checks(all_forwarding_modes_config(lab)));
     let at = SocketAddr::from((vip(1), ports_for_mode("nat-transparent").0));
     wait_for_backends(bed.client(), at, 2);
     // Flush the backends' neighbour caches to force solicited neighbour advertisements. Their
@@ -424,7 +431,7 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
 #[test]
 fn shared_source_ip_hash_selects_the_same_backend_in_all_services() {
     let bed = TestBed::start(MachineUsage::Shared, StandardTopology::default(), |lab| {
-        let mut document = web_document(lab);
+        let mut document = standard_web_cluster_config(lab);
         for service in document.services_mut() {
             service.extra_toml += "scheduler = \"source_ip_shared\"\n";
         }
@@ -451,7 +458,7 @@ fn drain_finishes_despite_a_continuous_udp_flow() {
     // On a busy machine, several replies from the old backend can be outstanding when the flow
     // moves.
     let bed = TestBed::start(MachineUsage::Exclusive, StandardTopology::default(), |lab| {
-        let mut document = web_document(lab);
+        let mut document = standard_web_cluster_config(lab);
         let echo = document.services_mut().iter_mut().find(|s| s.name == "echo").unwrap();
         echo.extra_toml = "udp_idle_ms = 1000".to_owned();
         document

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::process::process_exists;
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, web_document};
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -77,11 +77,11 @@ fn switch_over(bed: &TestBed, to: &str) {
 
 fn start_node_and_wait(bed: &mut TestBed, node: &str) {
     bed.cluster.start(node).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 /// Kills a daemon together with the process that runs its hooks, as a power failure does.
-fn kill_with_hook_runner(bed: &mut TestBed, node: &str) {
+fn kill_daemon_and_hook_runner(bed: &mut TestBed, node: &str) {
     let runner = read_hook_file(bed, node, "runner").trim().parse().unwrap();
     bed.cluster.send_signal_to_node(node, Signal::SIGSTOP);
     kill(Pid::from_raw(runner), Signal::SIGKILL).unwrap();
@@ -103,7 +103,7 @@ fn assert_hooks_alternate(log: &str) {
 fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     BALANCER_NAMES.iter().for_each(|node| install_hooks(&bed, node));
-    let first = bed.form_cluster(web_document);
+    let first = bed.form_cluster(standard_web_cluster_config);
     let second = bed.other_balancer(&first);
     let epoch = wait_for_gain_hook(&bed, &first);
     assert_eq!(read_hook_file(&bed, &first, "vips"), format!("{} {}\n", vip(0), vip(1)));
@@ -143,7 +143,7 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "expired"));
     let epoch = wait_for_gain_hook(&bed, &first);
     bed.cluster.send_signal_to_node(&second, Signal::SIGCONT);
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), first);
 
     // After the daemon crashes, the hook for losing the VIP group must run even though the daemon
@@ -154,7 +154,7 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     start_node_and_wait(&mut bed, &first);
 
     // After a power failure, the hook for losing the VIP group runs when the daemon next starts.
-    kill_with_hook_runner(&mut bed, &second);
+    kill_daemon_and_hook_runner(&mut bed, &second);
     let lost_at_next_start = loss_hook_log_line(epoch, "crash");
     let epoch = wait_for_gain_hook(&bed, &first);
     assert!(!read_hook_file(&bed, &second, "log").contains(&lost_at_next_start));
@@ -168,7 +168,7 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
 
     // If systemd has killed all processes of the service, its `ExecStopPost` command runs the hook.
     let epoch = wait_for_gain_hook(&bed, &second);
-    kill_with_hook_runner(&mut bed, &second);
+    kill_daemon_and_hook_runner(&mut bed, &second);
     let node_file = bed.cluster.node_file_path(&second).to_str().unwrap();
     let output = bed.cluster.run_offline_cli_command(&second, &["cleanup", "-c", node_file]).unwrap();
     let log = read_hook_file(&bed, &second, "log");

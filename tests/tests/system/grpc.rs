@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_tests::grpc::{block_on_in_host, connect_unix};
+use komainu_tests::grpc::{block_on_in_network_namespace, connect_unix};
 use komainu_tests::{MachineUsage, TestBed};
 use prost::Message;
 use prost_types::FileDescriptorProto;
@@ -115,7 +115,7 @@ fn reflection_and_health_work_for_a_generic_client_on_every_node() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     for node in ["lb1", "lb2", "wit"] {
         let path = admin_socket_path(&bed, node);
-        block_on_in_host(bed.host(node), || async move {
+        block_on_in_network_namespace(bed.host(node), || async move {
             let channel = connect_unix(&path).await;
             for (services, files) in [
                 reflect_v1(channel.clone(), ADMIN_SERVICE_NAME).await,
@@ -138,7 +138,7 @@ fn grpc_streams_end_cleanly_when_the_node_stops() {
     let (watching, is_watching) = std::sync::mpsc::channel();
     let host = bed.host(&owner).clone();
     let watcher = std::thread::spawn(move || {
-        block_on_in_host(&host, || async move {
+        block_on_in_network_namespace(&host, || async move {
             let mut health = HealthClient::new(connect_unix(&path).await);
             let request = HealthCheckRequest { service: ADMIN_SERVICE_NAME.to_owned() };
             let mut stream = health.watch(request).await.unwrap().into_inner();

@@ -8,7 +8,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::mac_string;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, web_document};
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, vip};
 
 /// Checks four closed ports on one host. Its kernel sends only one ICMP port unreachable per
 /// second, so the other probes get no reply.
@@ -30,7 +30,9 @@ fn backends_on_closed_udp_ports_of_one_host_are_marked_down_and_stay_down() {
         health_toml: "type = \"udp\"\ninterval_ms = 400\ntimeout_ms = 300\nrise = 2\nfall = 3\n".to_owned(),
         backends: ports.clone().map(|port| (format!("p{port}"), SocketAddr::new(server, port))).collect(),
     };
-    bed.cluster.apply_config("lb1", &web_document(&bed.cluster.lab).with_service(closed)).unwrap();
+    bed.cluster
+        .apply_config("lb1", &standard_web_cluster_config(&bed.cluster.lab).with_service(closed))
+        .unwrap();
     let names: Vec<String> = ports.map(|port| format!("p{port}")).collect();
     for name in &names {
         bed.cluster.wait_for_backend_health("closed", name, "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
@@ -60,7 +62,7 @@ fn start_with_gateway(gateway: IpAddr) -> TestBed {
     for node in ["lb1", "lb2"] {
         bed.cluster.append_to_config_table(node, "service", &format!("gateway = \"{gateway}\"")).unwrap();
     }
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     bed
 }
 
@@ -111,7 +113,7 @@ fn failover_works_when_no_node_reaches_the_gateway() {
 fn vip_used_by_another_host_is_rejected_with_its_mac_address() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let client = bed.client().interface_on_segment(SERVICE_SEGMENT);
-    let own = web_document(&bed.cluster.lab).to_toml();
+    let own = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let document = |address: IpAddr| format!("{own}\n[[group]]\nname = \"typo\"\nvips = [\"{address}\"]\n");
     for address in [bed.client().ipv4_address(SERVICE_SEGMENT), bed.client().ipv6_address(SERVICE_SEGMENT)] {
         // The witness is not on the service network, so it asks a balancer to probe for the
@@ -165,8 +167,8 @@ fn status_names_a_machine_that_claims_a_vip() {
 #[test]
 fn flapping_link_causes_a_limited_number_of_failovers() {
     let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, StandardTopology::default());
-    bed.form_cluster(web_document);
-    let plain = web_document(&bed.cluster.lab).to_toml();
+    bed.form_cluster(standard_web_cluster_config);
+    let plain = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let preferring = plain.replacen(
         "[[group]]\n",
         "[[group]]\nprefer = \"lb1\"\npreempt = true\npreempt_delay_ms = 500\n",

@@ -12,7 +12,9 @@ use komainu_lab::Host;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status};
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, toml_with_extra_service, vip, web_document};
+use komainu_tests::{
+    GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, toml_with_extra_service, vip,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -196,8 +198,9 @@ fn http_check_is_shared_between_services_and_matches_the_response_body() {
         health_toml: HEALTH_CHECK_TOML.to_owned(),
         backends: vec![("rpc".to_owned(), server)],
     };
-    let document =
-        web_document(&bed.cluster.lab).with_service(service("one", 9001)).with_service(service("two", 9002));
+    let document = standard_web_cluster_config(&bed.cluster.lab)
+        .with_service(service("one", 9001))
+        .with_service(service("two", 9002));
     bed.cluster.apply_config("lb1", &document).unwrap();
     let both = |health: &str| {
         for name in ["one", "two"] {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, RELAXED_TIMING_TOML, TestBed};
 use serde_json::Value;
@@ -102,7 +102,7 @@ impl AdminApiFixture {
             bed.cluster.append_node_config(&node, timing).unwrap();
         }
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.cluster.try_apply_config("lb1", INITIAL_CONFIG_TOML).unwrap().require_success("apply").unwrap();
         let owner = bed.wait_for_owner();
         AdminApiFixture { test_bed: bed, owner, certificate_dir: dir }
@@ -155,7 +155,7 @@ impl AdminApiFixture {
         ]);
         check
             .arg("--core=0")
-            .arg(find_test_binary().unwrap())
+            .arg(find_binary_under_test().unwrap())
             .args(["check", "-f", "body"])
             .current_dir(&self.certificate_dir);
         let output = check.output().unwrap();
@@ -191,7 +191,7 @@ fn repeat_with_prefix_and_suffix(count: usize, prefix: &str, unit: &str, suffix:
     [prefix, &unit.repeat(count), suffix].concat().into_bytes()
 }
 
-fn numbered_lines(count: usize, line: impl Fn(usize) -> String) -> String {
+fn concatenate_generated_lines(count: usize, line: impl Fn(usize) -> String) -> String {
     (0..count).map(line).collect()
 }
 
@@ -219,7 +219,7 @@ fn hostile_inputs() -> Vec<(&'static str, RequestFormat, Vec<u8>, &'static str)>
     let (request, toml) = (MAX_REQUEST_LEN - 64, MAX_TOML_LEN);
     let services = r#"{"document":{"services":["#;
     let vips = r#"{"document":{"groups":[{"vips":["#;
-    let many_vips = numbered_lines(256, |i| format!("\"198.51.100.{i}\","));
+    let many_vips = concatenate_generated_lines(256, |i| format!("\"198.51.100.{i}\","));
     let copied = format!(
         r#"{services}{{"name":"s","vip":"198.51.100.1","vips":[{many_vips}"::2"],"port":1,"mode":"nat","health":{{"body":""#
     );
@@ -227,7 +227,8 @@ fn hostile_inputs() -> Vec<(&'static str, RequestFormat, Vec<u8>, &'static str)>
         repeat_with_prefix_and_suffix(count, "[[group]]\nname = \"g\"\nvips = [", "\"10.0.0.1\",", "]")
     };
     let long_name = repeat_to_length(toml, "[[group]]\n", "k", " = 1\n");
-    let everything = numbered_lines(60_000, |i| format!("t{i}.a=[1,1,1,1,1,1]\n")) + &"\n".repeat(400_000);
+    let everything =
+        concatenate_generated_lines(60_000, |i| format!("t{i}.a=[1,1,1,1,1,1]\n")) + &"\n".repeat(400_000);
     vec![
         ("empty services", Json, repeat_to_length(request, services, "{},", "{}]}}"), "32768 objects"),
         (
@@ -294,7 +295,7 @@ fn hostile_inputs() -> Vec<(&'static str, RequestFormat, Vec<u8>, &'static str)>
         (
             "unknown keys",
             Toml,
-            numbered_lines(240_000, |i| format!("k{i} = 1\n")).into(),
+            concatenate_generated_lines(240_000, |i| format!("k{i} = 1\n")).into(),
             "stopped after 100 errors",
         ),
         ("one letter per line", Toml, repeat_to_length(2 << 20, "", "a\n", ""), "too large"),
@@ -499,7 +500,7 @@ fn largest_configuration_applies_and_its_exports_apply_again() {
         "id = 1\nname = \"w\"\nrole = \"witness\"\ndata_dir = \"{at}/data\"\nrun_dir = \"{at}/run\"\n"
     );
     std::fs::write(dir.join("node.toml"), node_file).unwrap();
-    let mut run = Command::new(find_test_binary().unwrap());
+    let mut run = Command::new(find_binary_under_test().unwrap());
     run.args(["run", "-c"]).arg(dir.join("node.toml"));
     let _daemon =
         komainu_lab::process::Process::spawn(lab.host("wit").namespace(), "w", run, &dir.join("log"))
@@ -533,7 +534,7 @@ fn largest_configuration_applies_and_its_exports_apply_again() {
 
     // The command line uses gRPC.
     std::fs::write(dir.join("body"), &toml).unwrap();
-    let mut cli = Command::new(find_test_binary().unwrap());
+    let mut cli = Command::new(find_binary_under_test().unwrap());
     cli.current_dir(&dir).args(["apply", "-f", "body", "--node", &format!("unix:{at}/run/admin.sock")]);
     let output = cli.output().unwrap();
     assert!(output.status.success(), "{}", truncate_text(&String::from_utf8_lossy(&output.stderr)));

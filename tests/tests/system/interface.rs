@@ -41,7 +41,7 @@ fn node_recovers_when_its_deleted_interface_returns() {
     let why = member_status(&bed).unfit_reason;
     assert!(why.contains("eth0"), "{why}");
 
-    bed.cluster.lab.insert_interface(&owner, SERVICE_SEGMENT).unwrap();
+    bed.cluster.lab.restore_removed_interface(&owner, SERVICE_SEGMENT).unwrap();
     wait_for("the node to become eligible again", CLUSTER_STATE_WAIT_TIMEOUT, || match member_status(&bed) {
         member if member.fit == Some(true) => Ok(()),
         member => Err(format!("{member:?}")),

@@ -5,15 +5,17 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, find_test_binary};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, find_binary_under_test,
+};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::pattern;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_lab::{Lab, standard};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_LEASE_DURATION, TestBed, TestRunPermit, http_service, udp_echo_address,
-    vip, web_document, with_data_path,
+    GROUP_NAME, MachineUsage, RELAXED_LEASE_DURATION, TestBed, TestRunPermit, http_service,
+    standard_web_cluster_config, udp_echo_address, vip, with_data_path,
 };
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
@@ -61,7 +63,7 @@ fn status_and_check_commands_explain_the_choice_of_data_path() {
         &StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() }.topology(),
     )
     .unwrap();
-    let mut cluster = Cluster::with_data_path(lab, find_test_binary().unwrap(), Some("auto")).unwrap();
+    let mut cluster = Cluster::with_data_path(lab, find_binary_under_test().unwrap(), Some("auto")).unwrap();
     let file = cluster.node_file_path("lb1").display().to_string();
     let checked = cluster.run_offline_cli_command("lb1", &["check", "-c", &file]).unwrap();
     assert!(checked.status.success(), "{checked:?}");
@@ -69,7 +71,7 @@ fn status_and_check_commands_explain_the_choice_of_data_path() {
     assert!(line.contains("tc: eth0 (veth)"), "{line}");
     assert!(checked.stdout.contains("tcx"), "{checked:?}");
     cluster.start_all().unwrap();
-    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Regression test: the eBPF program was loaded two extra times to probe for kernel support,
     // which tripled the startup time.
     let log = cluster.node_log("lb1");
@@ -94,12 +96,12 @@ fn restarted_daemon_forwards_in_the_kernel_again() {
                     .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
                     .unwrap();
             }
-            let owner = bed.form_cluster(web_document);
+            let owner = bed.form_cluster(standard_web_cluster_config);
             let stream = bed.start_udp_stream();
             bed.cluster.sigkill(&owner);
             bed.wait_for_owner_other_than(&owner);
             bed.cluster.start(&owner).unwrap();
-            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+            bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
             bed.cluster
                 .wait_for_status(
                     "wit",
@@ -199,7 +201,7 @@ fn restart_on_another_data_path_removes_the_ebpf_program_left_by_a_crash() {
             let text = std::fs::read_to_string(&file).unwrap();
             std::fs::write(&file, text.replace("lane = \"xdp\"", "lane = \"af_packet\"")).unwrap();
             bed.cluster.start(name).unwrap();
-            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+            bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
             assert_eq!(bed.cluster.status(name).unwrap().node.lane, "af_packet");
             assert!(!bpf_pin_directory(bed, name).exists(), "{name}");
         }
@@ -368,7 +370,7 @@ fn restart_replaces_the_ebpf_program_left_by_a_crash() {
                 let stream = bed.start_udp_stream();
                 bed.cluster.sigkill(&owner);
                 bed.cluster.start(&owner).unwrap();
-                bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+                bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
                 bed.wait_for_owner();
                 assert!(
                     stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),

@@ -54,7 +54,7 @@ fn tutorial_site_survives_a_drain_a_switchover_and_a_power_failure() {
     let second_owner = bed.wait_for_owner_other_than(&first_owner);
     wait_for_backends(&bed, HTTP_URL, &[], &["lb1", "lb2"]);
 
-    bed.cluster.kill_without_death_notice(&second_owner);
+    bed.cluster.kill_daemon_and_monitor(&second_owner);
     for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
         bed.cluster.lab.unplug_cable(&second_owner, segment).unwrap();
     }
@@ -64,7 +64,7 @@ fn tutorial_site_survives_a_drain_a_switchover_and_a_power_failure() {
 
 #[test]
 fn keepalived_example_balances_and_falls_back_to_the_sorry_server() {
-    let bed = cluster_with_example(KEEPALIVED_MIGRATION_PAGE);
+    let bed = start_cluster_with_manual_example(KEEPALIVED_MIGRATION_PAGE);
     wait_for_backends(&bed, HTTP_URL, &[], &["be1", "be2"]);
     for backend in ["be1", "be2"] {
         bed.backends[backend].set_healthy(false);
@@ -74,7 +74,7 @@ fn keepalived_example_balances_and_falls_back_to_the_sorry_server() {
 
 #[test]
 fn haproxy_example_terminates_tls_redirects_and_routes_by_path() {
-    let bed = cluster_with_example(HAPROXY_MIGRATION_PAGE);
+    let bed = start_cluster_with_manual_example(HAPROXY_MIGRATION_PAGE);
     wait_for_backends(&bed, HTTPS_URL, &[], &["be1", "be2"]);
     wait_for_backends(&bed, "https://www.example.com/api/items", &[], &["be3"]);
     assert_redirect_and_cookie(&bed);
@@ -82,13 +82,13 @@ fn haproxy_example_terminates_tls_redirects_and_routes_by_path() {
 
 #[test]
 fn loadmaster_example_serves_both_virtual_services() {
-    let bed = cluster_with_example(LOADMASTER_MIGRATION_PAGE);
+    let bed = start_cluster_with_manual_example(LOADMASTER_MIGRATION_PAGE);
     wait_for_backends(&bed, HTTPS_URL, &[], &["be1", "be2"]);
     wait_for_backends(&bed, HTTP_URL, &["--connect-to", &format!("::{}:8080", vip(0))], &["be3"]);
     assert_redirect_and_cookie(&bed);
 }
 
-fn cluster_with_example(page: &str) -> TestBed {
+fn start_cluster_with_manual_example(page: &str) -> TestBed {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     apply_example(&mut bed, page);
     bed
@@ -97,7 +97,7 @@ fn cluster_with_example(page: &str) -> TestBed {
 /// Starts the nodes, adds a certificate for [`SITE_HOST_NAME`], and applies the page's first TOML example.
 fn apply_example(bed: &mut TestBed, page: &str) {
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let authority = CertificateAuthority::new("example CA");
     let dir = bed.cluster.lab.dir();

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::openmetrics::{self, SeriesValues};
-use komainu_tests::{MachineUsage, TestBed, web_document};
+use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config};
 
 use crate::flow_sync::METRICS_ADDRESS;
 
@@ -22,7 +22,7 @@ fn start_cluster() -> TestBed {
             .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
             .unwrap();
     }
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     bed
 }
 
@@ -52,19 +52,26 @@ fn fetch_and_parse_strictly(bed: &TestBed, node: &str) -> SeriesValues {
 /// Returns the number of samples that Python's `prometheus_client` parses from `page`, or `None` if
 /// that library is not installed.
 fn count_samples_with_python(page: &str) -> Option<usize> {
-    const IMPORT_SCRIPT: &str = "import prometheus_client.openmetrics.parser";
-    const COUNT_SCRIPT: &str = "import sys\n\
+    const PYTHON_PARSER_IMPORT_SCRIPT: &str = "import prometheus_client.openmetrics.parser";
+    const PYTHON_SAMPLE_COUNT_SCRIPT: &str = "import sys\n\
         from prometheus_client.openmetrics.parser import text_string_to_metric_families as read\n\
         print(sum(len(family.samples) for family in read(sys.stdin.read())))";
     let has = |python: &&str| {
-        Command::new(python).args(["-c", IMPORT_SCRIPT]).output().is_ok_and(|o| o.status.success())
+        Command::new(python)
+            .args(["-c", PYTHON_PARSER_IMPORT_SCRIPT])
+            .output()
+            .is_ok_and(|o| o.status.success())
     };
     let Some(python) = ["python3", "/usr/bin/python3"].into_iter().find(has) else {
         println!("skipped the Python parser: install python3-prometheus-client");
         return None;
     };
     let mut reader = Command::new(python);
-    reader.args(["-c", COUNT_SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    reader
+        .args(["-c", PYTHON_SAMPLE_COUNT_SCRIPT])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut reader = reader.spawn().unwrap();
     reader.stdin.take().unwrap().write_all(page.as_bytes()).unwrap();
     let output = reader.wait_with_output().unwrap();

@@ -83,7 +83,7 @@ fn routed_addresses(host: u8) -> [IpAddr; 2] {
     [IpAddr::from([10, 30, 0, host]), IpAddr::from([0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()])]
 }
 
-fn routed_inside_addresses(host: u8) -> [IpAddr; 2] {
+fn routed_backend_subnet_addresses(host: u8) -> [IpAddr; 2] {
     [IpAddr::from([10, 40, 0, host]), IpAddr::from([0xfd00, 0x40, 0, 0, 0, 0, 0, host.into()])]
 }
 
@@ -108,7 +108,7 @@ fn backends_behind_routers() -> Topology {
             2,
             INSIDE_SEGMENT,
             ROUTED_INSIDE_SEGMENT,
-            routed_inside_addresses,
+            routed_backend_subnet_addresses,
             addr::inside_segment_addresses(ROUTER_HOST_NUMBER),
             addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).map(RouteSpec::default_via).to_vec(),
         ),
@@ -145,7 +145,7 @@ fn path_mtu_towards_the_backend_is_discovered_in_both_nat_modes() {
         let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         for (mode, host, [v4, v6]) in [
             ("nat", "far1", routed_addresses(addr::FIRST_BACKEND_HOST_NUMBER)),
-            ("nat-transparent", "far2", routed_inside_addresses(addr::FIRST_BACKEND_HOST_NUMBER)),
+            ("nat-transparent", "far2", routed_backend_subnet_addresses(addr::FIRST_BACKEND_HOST_NUMBER)),
         ] {
             let listens = [v4, v6].map(|ip| ListenSpec::Http((ip, BACKEND_HTTP_PORT).into()));
             servers.push(Server::start(lab.host(host), host, &listens).unwrap());

@@ -17,17 +17,17 @@ use komainu_lab::topology::{
 use komainu_lab::traffic::http::{get, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
-use komainu_packet::segment::SegmentProbe;
+use komainu_packet::segment::ArpNdpProber;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document, with_tolerant_health_checks,
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip, with_tolerant_health_checks,
 };
 
 use crate::flow_sync::wait_for_flow_sync;
 use crate::traffic::{FORWARDING_MODES, ports_for_mode, wait_for_backends};
 
 /// Maps a host number to its IPv4 and IPv6 addresses on one network.
-type HostAddresses = fn(u8) -> [IpAddr; 2];
+type HostNumberToAddressesFn = fn(u8) -> [IpAddr; 2];
 
 /// Names of the additional network segments: two more inside networks, and a network that is
 /// reached through a router on the third inside network.
@@ -37,11 +37,11 @@ const ROUTED_SEGMENT: &str = "behind";
 /// The router's host number on both of its networks.
 const ROUTER_HOST_NUMBER: u8 = 200;
 
-fn second_inside_addresses(host: u8) -> [IpAddr; 2] {
+fn second_backend_subnet_addresses(host: u8) -> [IpAddr; 2] {
     [IpAddr::from([10, 21, 0, host]), IpAddr::from([0xfd00, 0x21, 0, 0, 0, 0, 0, host.into()])]
 }
 
-fn third_inside_addresses(host: u8) -> [IpAddr; 2] {
+fn third_backend_subnet_addresses(host: u8) -> [IpAddr; 2] {
     [IpAddr::from([10, 22, 0, host]), IpAddr::from([0xfd00, 0x22, 0, 0, 0, 0, 0, host.into()])]
 }
 
@@ -51,12 +51,12 @@ fn routed_addresses(host: u8) -> [IpAddr; 2] {
 
 /// One entry per backend: its name, its network segment, its subnet, and the subnet through which
 /// the balancers reach it.
-const BACKEND_NETWORK_SPECS: [(&str, &str, HostAddresses, HostAddresses); 5] = [
+const BACKEND_NETWORK_SPECS: [(&str, &str, HostNumberToAddressesFn, HostNumberToAddressesFn); 5] = [
     ("be1", SERVICE_SEGMENT, addr::service_segment_addresses, addr::service_segment_addresses),
     ("bi1", INSIDE_SEGMENT, addr::inside_segment_addresses, addr::inside_segment_addresses),
-    ("in2", SECOND_INSIDE_SEGMENT, second_inside_addresses, second_inside_addresses),
-    ("in3", THIRD_INSIDE_SEGMENT, third_inside_addresses, third_inside_addresses),
-    ("far3", ROUTED_SEGMENT, routed_addresses, third_inside_addresses),
+    ("in2", SECOND_INSIDE_SEGMENT, second_backend_subnet_addresses, second_backend_subnet_addresses),
+    ("in3", THIRD_INSIDE_SEGMENT, third_backend_subnet_addresses, third_backend_subnet_addresses),
+    ("far3", ROUTED_SEGMENT, routed_addresses, third_backend_subnet_addresses),
 ];
 
 /// Returns the standard topology plus two inside networks and one behind a router. Backends use the
@@ -70,15 +70,15 @@ fn multi_network_topology() -> Topology {
     .topology();
     t.segments.extend([SECOND_INSIDE_SEGMENT, THIRD_INSIDE_SEGMENT, ROUTED_SEGMENT].map(str::to_owned));
     for id in 1..=2 {
-        let number = addr::node_host_number(id);
+        let number = addr::node_ip_host_part(id);
         let lb = t.host_mut(&format!("lb{id}"));
         lb.links.extend([
-            dual_stack_link(SECOND_INSIDE_SEGMENT, 3, second_inside_addresses(number)),
-            dual_stack_link(THIRD_INSIDE_SEGMENT, 4, third_inside_addresses(number)),
+            dual_stack_link(SECOND_INSIDE_SEGMENT, 3, second_backend_subnet_addresses(number)),
+            dual_stack_link(THIRD_INSIDE_SEGMENT, 4, third_backend_subnet_addresses(number)),
         ]);
         let to = routed_addresses(0).into_iter().zip([addr::PREFIX_LENGTHS.0, addr::PREFIX_LENGTHS.1]);
         lb.routes.extend(
-            to.zip(third_inside_addresses(ROUTER_HOST_NUMBER))
+            to.zip(third_backend_subnet_addresses(ROUTER_HOST_NUMBER))
                 .map(|(to, via)| RouteSpec { destination: to, via }),
         );
     }
@@ -88,14 +88,14 @@ fn multi_network_topology() -> Topology {
         (
             "in2",
             SECOND_INSIDE_SEGMENT,
-            second_inside_addresses(number),
-            second_inside_addresses(addr::FIRST_VIP_HOST_NUMBER),
+            second_backend_subnet_addresses(number),
+            second_backend_subnet_addresses(addr::FIRST_VIP_HOST_NUMBER),
         ),
         (
             "in3",
             THIRD_INSIDE_SEGMENT,
-            third_inside_addresses(number),
-            third_inside_addresses(addr::FIRST_VIP_HOST_NUMBER),
+            third_backend_subnet_addresses(number),
+            third_backend_subnet_addresses(addr::FIRST_VIP_HOST_NUMBER),
         ),
         ("far3", ROUTED_SEGMENT, routed_addresses(number), routed_addresses(ROUTER_HOST_NUMBER)),
     ] {
@@ -106,10 +106,10 @@ fn multi_network_topology() -> Topology {
         name: "rt3".into(),
         ip_forwarding: true,
         links: vec![
-            dual_stack_link(THIRD_INSIDE_SEGMENT, 0, third_inside_addresses(ROUTER_HOST_NUMBER)),
+            dual_stack_link(THIRD_INSIDE_SEGMENT, 0, third_backend_subnet_addresses(ROUTER_HOST_NUMBER)),
             dual_stack_link(ROUTED_SEGMENT, 1, routed_addresses(ROUTER_HOST_NUMBER)),
         ],
-        routes: by(third_inside_addresses(addr::FIRST_VIP_HOST_NUMBER)),
+        routes: by(third_backend_subnet_addresses(addr::FIRST_VIP_HOST_NUMBER)),
         ..HostSpec::default()
     });
     t
@@ -118,20 +118,25 @@ fn multi_network_topology() -> Topology {
 /// Returns HTTP and TCP echo services for every mode and address family, each with all backends
 /// that the mode can reach.
 fn multi_network_config(lab: &Lab) -> ClusterConfigBuilder {
-    let on =
-        |host: u8, networks: &[HostAddresses]| networks.iter().flat_map(|net| net(host)).collect::<Vec<_>>();
+    let on = |host: u8, networks: &[HostNumberToAddressesFn]| {
+        networks.iter().flat_map(|net| net(host)).collect::<Vec<_>>()
+    };
     let group = Group {
         inside_vips: on(
             addr::FIRST_VIP_HOST_NUMBER,
-            &[addr::inside_segment_addresses, second_inside_addresses, third_inside_addresses],
+            &[
+                addr::inside_segment_addresses,
+                second_backend_subnet_addresses,
+                third_backend_subnet_addresses,
+            ],
         ),
         snat_addresses: on(
             addr::FIRST_SNAT_HOST_NUMBER,
             &[
                 addr::service_segment_addresses,
                 addr::inside_segment_addresses,
-                second_inside_addresses,
-                third_inside_addresses,
+                second_backend_subnet_addresses,
+                third_backend_subnet_addresses,
             ],
         ),
         ..standard::web_group(lab)
@@ -234,14 +239,14 @@ fn backends_on_several_networks_and_behind_a_router_are_reached_in_every_mode() 
     // The owner answers ARP and neighbour discovery for an address only on that address's network.
     let owner = bed.wait_for_owner();
     for (server, segment, net) in [
-        ("in2", SECOND_INSIDE_SEGMENT, second_inside_addresses as HostAddresses),
-        ("in3", THIRD_INSIDE_SEGMENT, third_inside_addresses),
+        ("in2", SECOND_INSIDE_SEGMENT, second_backend_subnet_addresses as HostNumberToAddressesFn),
+        ("in3", THIRD_INSIDE_SEGMENT, third_backend_subnet_addresses),
     ] {
         let host = bed.host(server);
         let asked: Vec<IpAddr> = [
-            addr::inside_segment_addresses as HostAddresses,
-            second_inside_addresses,
-            third_inside_addresses,
+            addr::inside_segment_addresses as HostNumberToAddressesFn,
+            second_backend_subnet_addresses,
+            third_backend_subnet_addresses,
         ]
         .iter()
         .flat_map(|net| [net(addr::FIRST_VIP_HOST_NUMBER), net(addr::FIRST_SNAT_HOST_NUMBER)].concat())
@@ -255,7 +260,7 @@ fn backends_on_several_networks_and_behind_a_router_are_reached_in_every_mode() 
         let mut found: BTreeMap<IpAddr, [u8; 6]> = BTreeMap::new();
         wait_for(&format!("replies on {segment}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             found.extend(host.run_in_namespace(|| {
-                let probe = SegmentProbe::open(&link.name).unwrap();
+                let probe = ArpNdpProber::open(&link.name).unwrap();
                 probe
                     .resolve_mac_addresses(link.mac, asked.iter().copied(), Duration::from_millis(600))
                     .unwrap()
@@ -371,12 +376,12 @@ fn inside_vip_is_served_once_its_interface_gets_an_address() {
         )
         .unwrap();
     }
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     let group = Group {
-        inside_vips: third_inside_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec(),
+        inside_vips: third_backend_subnet_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec(),
         ..standard::web_group(&bed.cluster.lab)
     };
-    let document = web_document(&bed.cluster.lab);
+    let document = standard_web_cluster_config(&bed.cluster.lab);
     let document = document
         .services()
         .iter()
@@ -385,9 +390,9 @@ fn inside_vip_is_served_once_its_interface_gets_an_address() {
     bed.cluster.apply_config("lb1", &document).unwrap();
     let owner = bed.wait_for_owner();
     let says = |s: &komainu_lab::cluster::Status| {
-        s.has_warning_about(
+        s.has_warning_for_subject(
             "inside_vip_outside_network",
-            &third_inside_addresses(addr::FIRST_VIP_HOST_NUMBER)[0].to_string(),
+            &third_backend_subnet_addresses(addr::FIRST_VIP_HOST_NUMBER)[0].to_string(),
         )
     };
     bed.cluster
@@ -406,10 +411,11 @@ fn inside_vip_is_served_once_its_interface_gets_an_address() {
         .wait_for_status(&owner, "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, |s| !says(s))
         .unwrap();
     let answers = |server: &str, segment: &str| {
-        let (host, asked) = (bed.host(server), third_inside_addresses(addr::FIRST_VIP_HOST_NUMBER)[0]);
+        let (host, asked) =
+            (bed.host(server), third_backend_subnet_addresses(addr::FIRST_VIP_HOST_NUMBER)[0]);
         let link = host.interface_on_segment(segment);
         host.run_in_namespace(|| {
-            let probe = SegmentProbe::open(&link.name).unwrap();
+            let probe = ArpNdpProber::open(&link.name).unwrap();
             let found = probe.resolve_mac_addresses(link.mac, [asked], Duration::from_millis(400)).unwrap();
             found.contains_key(&asked)
         })
@@ -463,7 +469,7 @@ fn management_network_failure_causes_no_failover() {
         assert_eq!(complaints.filter(|l| !l.starts_with("ok")).collect::<Vec<_>>(), [""; 0], "{checked:?}");
         assert!(checked.status.success(), "{checked:?}");
     }
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     let other = bed.other_balancer(&owner);
 
     // Connect from a host that is only on the management network.
@@ -499,10 +505,10 @@ fn management_network_failure_causes_no_failover() {
         );
     }
     assert_eq!(bed.vip_claims().count_claims_since(&other, begun), 0);
-    println!("longest gap {:?}", stream.stop().longest_gap_after(begun));
+    println!("longest gap {:?}", stream.stop().longest_packet_loss_after(begun));
     for node in ["lb1", "lb2"] {
         bed.cluster.lab.plug_cable(node, CLUSTER_SEGMENT).unwrap();
     }
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), owner);
 }

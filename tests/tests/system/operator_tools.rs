@@ -49,7 +49,7 @@ fn history_survives_a_restart_of_every_daemon() {
         bed.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.cluster.start(node).unwrap();
     }
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.wait_for_owner();
 
     assert!(

@@ -122,7 +122,7 @@ fn start_simulated_cloud(bed: &TestBed) -> SimulatedCloud {
 }
 
 /// Waits until the HTTP service of every group responds.
-fn wait_for_all_sites(bed: &TestBed) {
+fn wait_until_all_groups_respond(bed: &TestBed) {
     for (group, _) in VIP_GROUP_CLOUD_PROVIDERS {
         let at = (group_addresses(group)[0], HTTP_PORT).into();
         let served =
@@ -214,7 +214,7 @@ fn check_addresses_follow_the_owner() {
         switch_over_group(&bed, group, &first);
         wait_for_addresses_at(&cloud, group, &first);
     }
-    wait_for_all_sites(&bed);
+    wait_until_all_groups_respond(&bed);
     assert_hooks_fail_without_api_access(&bed, &cloud);
     phase("addresses at one owner");
 
@@ -251,7 +251,7 @@ fn check_addresses_follow_the_owner() {
         );
         assert!(report.longest_gap() < MAX_OUTAGE, "{group}: {report:?}");
     }
-    wait_for_all_sites(&bed);
+    wait_until_all_groups_respond(&bed);
 
     phase("switchover with a slow provider");
 
@@ -280,7 +280,7 @@ fn check_addresses_follow_the_owner() {
     wait_for_addresses_at(&cloud, "web6", &first);
     switch_over_group(&bed, "web6", &second);
     wait_for_addresses_at(&cloud, "web6", &second);
-    wait_for_all_sites(&bed);
+    wait_until_all_groups_respond(&bed);
     phase("IPv6 by AWS");
 
     // The cloud API rejects several calls, and one response is lost. Move one VIP group at a time.

@@ -7,8 +7,8 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::vip_monitor::VipClaimLog;
 use komainu_tests::{
-    DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, toml_with_extra_service, vip,
-    web_document,
+    DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, standard_web_cluster_config,
+    toml_with_extra_service, vip,
 };
 
 /// A wait that is longer than a node takes to enter standalone mode automatically.
@@ -29,7 +29,7 @@ fn start_pair_with_timing(policy: &str, timing: &str) -> TestBed {
         bed.cluster.append_to_config_table(node, "service", &format!("gateway = \"{gateway}\"")).unwrap();
         bed.cluster.append_to_config_table(node, "cluster", &format!("pair = \"{policy}\"")).unwrap();
     }
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     bed
 }
 
@@ -80,7 +80,7 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
     let died = bed.cluster.sigkill(&owner);
     wait_for_standalone_mode(&bed, &other, true);
     assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
-    println!("replaced after {:?}", stream.stop().longest_gap_after(died));
+    println!("replaced after {:?}", stream.stop().longest_packet_loss_after(died));
     let status = bed.cluster.status(&other).unwrap();
     assert!(status.has_warning("standalone_mode"), "{:?}", status.notices);
     let service = apply_service_named_for_node(&bed, &other);
@@ -89,7 +89,7 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
         bed.cluster.lab.plug_cable(&owner, network).unwrap();
     }
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_standalone_mode(&bed, &other, false);
     wait_for("the returning node to receive the change", CLUSTER_STATE_WAIT_TIMEOUT, || {
         if has_service(&bed, &owner, &service) { Ok(()) } else { Err("not yet".to_owned()) }
@@ -188,11 +188,11 @@ fn owner_does_not_wait_for_a_gracefully_stopped_standby() {
     // Wait for 2000 replies, which takes two seconds. The lease that the owner held when its peer
     // stopped has expired by then.
     assert!(stream.wait_for_replies(2000, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
-    let gap = stream.stop().longest_gap_after(ended);
+    let gap = stream.stop().longest_packet_loss_after(ended);
     println!("longest gap {gap:?}");
     assert!(gap < Duration::from_secs(1), "the owner waited for its peer's vote promise: {gap:?}");
     bed.cluster.start(&other).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_standalone_mode(&bed, &owner, false);
     assert_eq!(bed.wait_for_owner(), owner);
 }
@@ -211,9 +211,9 @@ fn cluster_network_partition_alone_causes_no_failover() {
     }
     let other = bed.other_balancer(&owner);
     assert_eq!(bed.vip_claims().count_claims_since(&other, begun), 0);
-    println!("longest gap {:?}", stream.stop().longest_gap_after(begun));
+    println!("longest gap {:?}", stream.stop().longest_packet_loss_after(begun));
     heal_partition(&bed, &[CLUSTER_SEGMENT]);
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), owner);
 }
 
@@ -236,7 +236,7 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
     }
     let healed = Instant::now();
     heal_partition(&bed, &[SERVICE_SEGMENT, CLUSTER_SEGMENT]);
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let winner = bed.wait_for_owner();
     let loser = bed.other_balancer(&winner);
     wait_for_standalone_mode(&bed, &winner, false);
@@ -255,7 +255,7 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
     assert!(
         last <= healed + MAX_SPLIT_BRAIN_DURATION,
         "{}",
-        claim_log.format_claims_near_time(last, Duration::from_millis(50))
+        claim_log.format_vip_claims_around(last, Duration::from_millis(50))
     );
     let announced = claim_log
         .announcements(&winner, vip(0))
@@ -295,7 +295,7 @@ fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
         wait_for_standalone_mode(&bed, &stays, true);
         assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
         bed.cluster.start(&stopped).unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         wait_for_standalone_mode(&bed, &stays, false);
     }
     let owner = bed.wait_for_owner();
@@ -328,7 +328,7 @@ fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
     assert!(again.stderr.contains("is already the only voter"), "{again:?}");
 
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_standalone_mode(&bed, &other, false);
     assert_eq!(bed.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), other);
 }

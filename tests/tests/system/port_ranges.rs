@@ -38,7 +38,7 @@ const PORT_RANGE_LENGTH: u16 = 100;
 const TESTED_PORT_OFFSETS: [u16; 3] = [0, 50, PORT_RANGE_LENGTH - 1];
 /// Ports that only the all-ports service covers.
 const PORTS_OUTSIDE_RANGES: [u16; 3] = [5060, 9999, 65_535];
-const TOPOLOGY_WITH_INSIDE: StandardTopology = StandardTopology {
+const TOPOLOGY_WITH_BACKEND_NETWORK: StandardTopology = StandardTopology {
     service_segment_backend_count: 3,
     inside_segment_backend_count: 2,
     has_remote_client: false,
@@ -81,7 +81,7 @@ fn port_range_config(lab: &Lab) -> ClusterConfigBuilder {
 
 /// Starts a cluster that forwards to the backends of [`port_range_config`].
 fn start_port_range_cluster() -> TestBed {
-    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE, port_range_config);
+    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_BACKEND_NETWORK, port_range_config);
     for family in [0, 1] {
         wait_for_backends(bed.client(), (vip(family), HTTP_PORT).into(), 3);
     }
@@ -118,7 +118,7 @@ fn start_backends(bed: &TestBed) -> Vec<Server> {
 
 /// Returns every address that the tests connect to in one address family, inside and outside the
 /// ranges.
-fn tested_addresses(family: usize) -> Vec<SocketAddr> {
+fn vip_socket_addresses_to_test(family: usize) -> Vec<SocketAddr> {
     let ranges =
         PORT_RANGE_SERVICES.into_iter().flat_map(|(_, first, _)| TESTED_PORT_OFFSETS.map(|n| first + n));
     ranges.chain(PORTS_OUTSIDE_RANGES).map(|port| SocketAddr::new(vip(family), port)).collect()
@@ -188,7 +188,7 @@ fn every_port_of_a_range_is_served_in_every_mode() {
     let _servers = start_backends(&bed);
     let (client, owner) = (bed.client(), bed.wait_for_owner());
     for family in [0, 1] {
-        let all = tested_addresses(family);
+        let all = vip_socket_addresses_to_test(family);
         let socket = client
             .run_in_namespace(|| UdpSocket::bind(wildcard_address(family, CLIENT_SOURCE_PORTS[family])))
             .unwrap();
@@ -244,13 +244,13 @@ fn connections_to_a_port_range_survive_a_failover() {
         .client()
         .run_in_namespace(|| UdpSocket::bind(wildcard_address(0, CLIENT_SOURCE_PORTS[0])))
         .unwrap();
-    let datagrams = query_all_addresses(&socket, &tested_addresses(0));
+    let datagrams = query_all_addresses(&socket, &vip_socket_addresses_to_test(0));
     let start = |at: SocketAddr| {
         let pause = Duration::from_millis(50);
         let pingers = Pingers::start(bed.client(), at, 3, pause, RESPONSE_TIMEOUT);
         (at, pingers.unwrap_or_else(|e| panic!("{at}: {e}")))
     };
-    let pools: Vec<_> = [0, 1].into_iter().flat_map(tested_addresses).map(start).collect();
+    let pools: Vec<_> = [0, 1].into_iter().flat_map(vip_socket_addresses_to_test).map(start).collect();
     let all_answer = |when: &str| {
         for (at, pingers) in &pools {
             assert!(
@@ -268,7 +268,7 @@ fn connections_to_a_port_range_survive_a_failover() {
     bed.wait_for_owner_other_than(&owner);
     all_answer("after");
     assert_eq!(
-        query_all_addresses(&socket, &tested_addresses(0)),
+        query_all_addresses(&socket, &vip_socket_addresses_to_test(0)),
         datagrams,
         "the datagrams of each port should reach the same backend as before"
     );

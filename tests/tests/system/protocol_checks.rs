@@ -16,7 +16,7 @@ use komainu_lab::standard::ECHO_PORT;
 const PRIMARY_PORT: u16 = 6379;
 const REPLICA_PORT: u16 = 6380;
 /// The port of a Redis replica whose primary does not exist.
-const EMPTY_REPLICA_PORT: u16 = 6381;
+const REDIS_REPLICA_WITHOUT_PRIMARY_PORT: u16 = 6381;
 /// The offset from a Redis server's port to its TLS port.
 const TLS_PORT_OFFSET: u16 = 100;
 const PROXY_PROTOCOL_PORT: u16 = 9000;
@@ -60,7 +60,7 @@ fn send_expect_redis_and_script_health_checks_work_in_every_mode() {
     let mut lab = HealthCheckFixture::start();
     start_redis(&mut lab, PRIMARY_PORT, "");
     start_redis(&mut lab, REPLICA_PORT, &format!("replicaof 127.0.0.1 {PRIMARY_PORT}"));
-    start_redis(&mut lab, EMPTY_REPLICA_PORT, &format!("replicaof 127.0.0.1 {CLOSED_PORT}"));
+    start_redis(&mut lab, REDIS_REPLICA_WITHOUT_PRIMARY_PORT, &format!("replicaof 127.0.0.1 {CLOSED_PORT}"));
     start_proxy_protocol_server(&lab);
     for (name, text) in [
         ("report", "echo \"$KOMAINU_BACKEND_ADDRESS:$KOMAINU_BACKEND_PORT as $(id -un)\"; exit \"$1\""),
@@ -86,7 +86,7 @@ fn send_expect_redis_and_script_health_checks_work_in_every_mode() {
         failing_check(PRIMARY_PORT, &format!("{primary}; user = 'limited'"), "INFO failed: NOPERM"),
         failing_check(PRIMARY_PORT, "type = 'redis'", "set password"),
         failing_check(PRIMARY_PORT, "type = 'redis'; password = 'wrong'", "AUTH failed: WRONGPASS"),
-        failing_check(EMPTY_REPLICA_PORT, &replica, "not yet synchronised"),
+        failing_check(REDIS_REPLICA_WITHOUT_PRIMARY_PORT, &replica, "not yet synchronised"),
         passing_check(PRIMARY_PORT, ping),
         passing_check(PRIMARY_PORT + TLS_PORT_OFFSET, &format!("{ping}; tls = true")).in_mode("tunnel"),
         passing_check(PRIMARY_PORT + TLS_PORT_OFFSET, "type = 'tcp'; tls = true"),

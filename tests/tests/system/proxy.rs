@@ -17,7 +17,8 @@ use komainu_lab::traffic::http::get;
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
 use komainu_tests::https::{self, HttpsConnection, RequestRepeater, check_connections_survive_switchovers};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, TestBed, http_address, vip, web_document, with_tolerant_health_checks,
+    GROUP_NAME, MachineUsage, TestBed, http_address, standard_web_cluster_config, vip,
+    with_tolerant_health_checks,
 };
 
 /// The host whose backend echoes the request headers.
@@ -27,7 +28,7 @@ const SITE_HOST_NAMES: [&str; 3] = ["shop.example", "*.api.example", HEADER_ECHO
 fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     // Include a Layer 4 service next to the HTTP services.
-    let talk = web_document(lab).services().iter().find(|s| s.name == "talk").cloned();
+    let talk = standard_web_cluster_config(lab).services().iter().find(|s| s.name == "talk").cloned();
     document = document.with_service(with_tolerant_health_checks(talk.unwrap()));
     let shop = http_service::https_service(
         lab,
@@ -57,7 +58,7 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
 }
 
 fn start_cluster() -> TestBed {
-    let heads = |bed: &mut TestBed| _ = http_service::serve_request_headers(bed.host("be1"));
+    let heads = |bed: &mut TestBed| _ = http_service::start_header_echo_backend(bed.host("be1"));
     http_service::start_cluster(&SITE_HOST_NAMES, heads, build_cluster_config).0
 }
 
@@ -165,7 +166,7 @@ const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
     const SITE_HOST_NAME: &str = "shop.example";
     let document = |lab: &Lab| {
-        web_document(lab).with_service(http_service::https_service(
+        standard_web_cluster_config(lab).with_service(http_service::https_service(
             lab,
             "shop",
             0,
@@ -199,7 +200,7 @@ fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
         println!("{owner} killed: outage of {tls:?} for HTTPS, {plain:?} for mode nat");
         longer.push(tls.saturating_sub(plain));
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), other);
         http_service::wait_for_proxy_up(&bed, &owner, 2 + round / 2);
     }

@@ -9,7 +9,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, find_test_binary, wait_for};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, find_binary_under_test, wait_for,
+};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
@@ -303,7 +305,7 @@ fn haproxy_check_line(bed: &TestBed, version: Option<&str>) -> String {
     command
         .args(["mount --bind \"$0\" /usr/sbin && exec \"$@\""])
         .arg(&sbin)
-        .arg(find_test_binary().unwrap());
+        .arg(find_binary_under_test().unwrap());
     command.args(["check", "-c"]).arg(bed.cluster.node_file_path("lb1"));
     let output = bed.host("lb1").run_in_namespace(|| command.output()).unwrap();
     let reported = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -343,7 +345,7 @@ fn access_control_is_enforced_and_cannot_be_bypassed() {
     let (staff, strangers) =
         (CertificateAuthority::new("staff authority"), CertificateAuthority::new("other authority"));
     let heads = |bed: &mut TestBed| {
-        http_service::serve_request_headers(bed.host("be1"));
+        http_service::start_header_echo_backend(bed.host("be1"));
         http_service::start_http_backend(bed.host("be1"), SLOW_BACKEND_PORT, |_| {
             std::thread::sleep(Duration::from_secs(4));
             Some("late".to_owned())

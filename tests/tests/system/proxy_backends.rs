@@ -208,7 +208,7 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
         drain.join().unwrap().unwrap();
     });
     // Both responses are counted, and the old proxy process exits.
-    let status = http_service::status_with_counters(&bed);
+    let status = http_service::wait_for_status_with_counters(&bed);
     assert_eq!(status["services"][0]["backends"][0]["http"]["answers_2xx"], 1, "{status}");
     wait_for("the replaced proxy to exit", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match http_service::proxy_pids(&bed, &bed.wait_for_owner())[..] {
@@ -263,7 +263,7 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
 }
 
 fn assert_counters_and_access_log(bed: &TestBed) {
-    let status = http_service::status_with_counters(bed);
+    let status = http_service::wait_for_status_with_counters(bed);
     let server = &status["services"][0]["backends"][0];
     assert!(server["http"]["answers_2xx"].as_u64() >= Some(5), "{server}");
     assert!(server["http"]["response_ms"].as_u64() >= Some(200), "{server}");
@@ -354,7 +354,7 @@ fn backend_tls_works_and_the_proxy_protocol_carries_client_addresses() {
     let mut servers: Vec<Process> = Vec::new();
     let prepare = |bed: &mut TestBed| {
         let (be1, dir) = (bed.host("be1"), bed.cluster.lab.dir());
-        http_service::serve_request_headers(be1);
+        http_service::start_header_echo_backend(be1);
         let (cert, key) = inner.issue("app", "app.internal").write(dir, "app");
         let mut openssl = Command::new("openssl");
         let at = SocketAddr::new(be1.ipv4_address(SERVICE_SEGMENT), 9401).to_string();

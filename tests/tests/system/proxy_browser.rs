@@ -16,7 +16,7 @@ use komainu_tests::{GROUP_NAME, TestBed, vip};
 use serde_json::Value;
 
 const SITE_HOST_NAME: &str = "shop.example";
-const PAGE_PORT: u16 = 9500;
+const WEB_PAGE_BACKEND_PORT: u16 = 9500;
 const WEBSOCKET_PORT: u16 = 9200;
 /// The TLS 1.2 ciphers of Mozilla's intermediate profile
 /// (wiki.mozilla.org/Security/Server_Side_TLS, 5.7), and the TLS 1.3 ciphers.
@@ -47,7 +47,11 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let shop = "redirect_from = 80\ncookie = \"SRV\"\nresponse_headers = [\"Strict-Transport-Security: max-age=63072000\"]";
     ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
-        .with_service(service("shop", shop, vec![at("be1", PAGE_PORT), at("be2", PAGE_PORT)]))
+        .with_service(service(
+            "shop",
+            shop,
+            vec![at("be1", WEB_PAGE_BACKEND_PORT), at("be2", WEB_PAGE_BACKEND_PORT)],
+        ))
         .with_service(service("sockets", "paths = [\"/socket\"]", vec![at("be1", WEBSOCKET_PORT)]))
 }
 
@@ -56,7 +60,7 @@ fn start_cluster() -> (TestBed, komainu_lab::Process) {
     let mut sockets = None;
     let prepare = |bed: &mut TestBed| {
         for name in ["be1", "be2"] {
-            http_service::start_http_backend(bed.host(name), PAGE_PORT, move |head| {
+            http_service::start_http_backend(bed.host(name), WEB_PAGE_BACKEND_PORT, move |head| {
                 let page = "<!doctype html><title>Shop</title><h1>The shop</h1>".to_owned();
                 Some(if head.starts_with("GET /server ") { name.to_owned() } else { page })
             });

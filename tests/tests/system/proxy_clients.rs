@@ -10,7 +10,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, standard};
-use komainu_tests::grpc::{self, block_on_in_host};
+use komainu_tests::grpc::{self, block_on_in_network_namespace};
 use komainu_tests::http_service::{self, CA_FILE, assert_response_ends_with};
 use komainu_tests::{GROUP_NAME, TestBed, vip, websocket, with_tolerant_health_checks};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
@@ -73,7 +73,7 @@ fn websockets_and_grpc_work_and_a_websocket_survives_a_switchover() {
     assert_h2load_succeeds(&bed);
 
     let authority = std::fs::read_to_string(&ca).unwrap();
-    block_on_in_host(bed.client(), || async {
+    block_on_in_network_namespace(bed.client(), || async {
         // The channel connects to the VIP but uses the host name for SNI and `:authority`.
         let tls =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&authority)).domain_name(GRPC_HOST);

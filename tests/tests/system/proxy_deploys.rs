@@ -28,7 +28,7 @@ const SHOP_PORT: u16 = 8081;
 const SOURCE_IP_PORT: u16 = 8082;
 const H2_PORT: u16 = 8083;
 /// The number of backends that the source IP service has at any time.
-const SOURCE_IP_BACKENDS: u16 = 4;
+const SOURCE_IP_SERVICE_BACKEND_COUNT: u16 = 4;
 
 /// The current and the maximum number of concurrent slow requests at the backends.
 static SLOW_REQUEST_CONCURRENCY: [AtomicUsize; 2] = [AtomicUsize::new(0), AtomicUsize::new(0)];
@@ -52,7 +52,8 @@ fn config_after_replacements(lab: &Lab, step: u16) -> String {
     let hashed = format!(
         "scheduler = \"source_ip\"\n[service.http]\nmax_connections = 1\nproxy_protocol_from = [\"{from}\"]\n"
     );
-    let all = (step..step + SOURCE_IP_BACKENDS).map(|i| server(format!("h{i}"), FIRST_BACKEND_PORT + i));
+    let all = (step..step + SOURCE_IP_SERVICE_BACKEND_COUNT)
+        .map(|i| server(format!("h{i}"), FIRST_BACKEND_PORT + i));
     let calls = (step > BACKEND_REPLACEMENTS).then(|| server("calls".to_owned(), FIRST_BACKEND_PORT - 3));
     let h2 = "[service.http]\nbackend_protocol = \"h2\"\n".to_owned();
     let text = ClusterConfigBuilder::default()
@@ -165,11 +166,11 @@ fn request_from_client(bed: &TestBed, client: u16, path: &str) -> String {
 #[test]
 fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
-    (FIRST_BACKEND_PORT - 2..=FIRST_BACKEND_PORT + BACKEND_REPLACEMENTS + SOURCE_IP_BACKENDS)
+    (FIRST_BACKEND_PORT - 2..=FIRST_BACKEND_PORT + BACKEND_REPLACEMENTS + SOURCE_IP_SERVICE_BACKEND_COUNT)
         .for_each(|port| start_backend(bed.host("be1"), port));
     grpc::start_health_service(bed.host("be1"), FIRST_BACKEND_PORT - 3);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let apply = |bed: &TestBed, step| {
         bed.cluster
             .try_apply_config("lb1", &config_after_replacements(&bed.cluster.lab, step))
@@ -202,7 +203,7 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     assert!(broken.is_empty(), "{} of {} WebSockets broke: {broken:?}", broken.len(), held.len());
     assert_eq!(http_service::proxy_pids(&bed, &owner), proxies, "the proxy was replaced");
     // Responses from removed backends must not be counted as the proxy's own responses.
-    let status = http_service::status_with_counters(&bed);
+    let status = http_service::wait_for_status_with_counters(&bed);
     let shown = status["services"].as_array().unwrap().iter().find(|s| s["name"] == "shop").unwrap();
     assert_eq!(shown["http"]["answers_2xx"], 0, "{shown}");
 
@@ -245,7 +246,11 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let selected_backends =
         || (1..=40).map(|client| request_from_client(&bed, client, "/")).collect::<Vec<_>>();
     let (before, owner) = (selected_backends(), bed.wait_for_owner());
-    assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), usize::from(SOURCE_IP_BACKENDS), "{before:?}");
+    assert_eq!(
+        before.iter().collect::<BTreeSet<_>>().len(),
+        usize::from(SOURCE_IP_SERVICE_BACKEND_COUNT),
+        "{before:?}"
+    );
     let other = bed.other_balancer(&owner);
     let old = http_service::proxy_pids(&bed, &other);
     old.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).unwrap());

@@ -13,12 +13,13 @@ use std::time::Duration;
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{
-    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, find_test_binary, wait_for,
+    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, find_binary_under_test, wait_for,
 };
 use komainu_lab::standard;
 use komainu_tests::http_service::{self, KeepAliveConnection, assert_response_ends_with, curl, proxy_pids};
 use komainu_tests::{
-    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, tcp_echo_address, vip, web_document, with_tolerant_health_checks,
+    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, tcp_echo_address, vip,
+    with_tolerant_health_checks,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -27,7 +28,7 @@ const SITE_HOST_NAME: &str = "shop.example";
 const SITE_URL: &str = "https://shop.example/";
 
 fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
-    let beside = web_document(lab)
+    let beside = standard_web_cluster_config(lab)
         .services()
         .iter()
         .filter(|s| ["talk", "echo"].contains(&s.name.as_str()))
@@ -201,7 +202,7 @@ fn write_sbin_mount_wrapper(bed: &TestBed, directory: &Path) -> PathBuf {
     let text = format!(
         "#!/bin/sh\nexec unshare --mount --propagation private sh -c 'mount --bind {} /usr/sbin && exec \"$0\" \"$@\"' {} \"$@\"\n",
         directory.display(),
-        find_test_binary().unwrap().display()
+        find_binary_under_test().unwrap().display()
     );
     write_executable(&program, &text);
     program
@@ -410,7 +411,7 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
         &format!("tls = true\nresponse_headers = [\"X-Odd: {odd}\", \"X-Two: 1\", \"X-Two: 2\"]"),
     );
     // The added certificate has caused a reload, which must not affect the idle connection.
-    http_service::wait_for_replaced_proxies(&bed, &first_proxies);
+    http_service::wait_until_proxies_are_replaced(&bed, &first_proxies);
     let owner = bed.wait_for_owner();
     let old_socket = http_service::control_socket(&bed, &owner).unwrap();
     let mut idle = KeepAliveConnection::open(&bed, &authority, SITE_HOST_NAME);

@@ -34,7 +34,7 @@ fn header_echo_service(lab: &Lab, name: &str, family: usize, http: &str) -> Serv
     }
 }
 
-fn header_routing_document(lab: &Lab) -> ClusterConfigBuilder {
+fn header_routing_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let shop = "hosts = [\"shop.example\"]";
     let client = lab.host("client").ipv6_address(SERVICE_SEGMENT);
     let known = format!("forwarded_from = [\"{client}\"]");
@@ -177,14 +177,14 @@ fn headers_select_the_service_and_clients_keep_their_backend() {
         ["shop.example", "other.example", "same.example", "spare.example", "heads.example"];
     let document = |lab: &Lab| {
         let known = format!("forwarded_from = [\"{}\"]", lab.host("client").ipv6_address(SERVICE_SEGMENT));
-        header_routing_document(lab).with_service(header_echo_service(
+        header_routing_cluster_config(lab).with_service(header_echo_service(
             lab,
             "heads6",
             1,
             &format!("hosts = [\"heads.example\"]\n{known}"),
         ))
     };
-    let prepare = |bed: &mut TestBed| _ = http_service::serve_request_headers(bed.host("be1"));
+    let prepare = |bed: &mut TestBed| _ = http_service::start_header_echo_backend(bed.host("be1"));
     let (mut bed, _) = http_service::start_cluster(&HOSTS, prepare, document);
     assert_routing_by_header(&bed);
     assert_large_requests_are_rejected(&bed);
@@ -289,7 +289,7 @@ fn tls_passthrough_and_tls_termination_share_a_listener() {
     };
     let mut servers: Vec<Process> = Vec::new();
     let prepare = |bed: &mut TestBed| {
-        http_service::serve_request_headers(bed.host("be1"));
+        http_service::start_header_echo_backend(bed.host("be1"));
         let (be2, dir) = (bed.host("be2"), bed.cluster.lab.dir());
         std::fs::write(dir.join("own.pem"), own.certificate_pem()).unwrap();
         std::fs::write(dir.join("own-full.pem"), http_service::issue_pem_bundle(&own, "own", "own.example"))
@@ -382,7 +382,7 @@ fn tls_passthrough_and_tls_termination_share_a_listener() {
     });
     assert!(asked.load(Ordering::Relaxed) > 3, "{asked:?}");
 
-    let status = http_service::status_with_counters(&bed);
+    let status = http_service::wait_for_status_with_counters(&bed);
     let services = status["services"].as_array().unwrap();
     let own = services.iter().find(|service| service["name"] == "own").unwrap();
     assert!(own["backends"][0]["new_flows"].as_u64() >= Some(4), "{own}");

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, Status};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::pinger::Pingers;
-use komainu_tests::grpc::{block_on_in_host, connect_tls};
+use komainu_tests::grpc::{block_on_in_network_namespace, connect_tls};
 use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, tcp_echo_address};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -41,7 +41,7 @@ fn start_cluster() -> (TestBed, CertificateAuthority) {
         bed.cluster.append_node_config(node, &text).unwrap();
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let document = web_config_with_lenient_checks(&bed.cluster.lab);
     bed.cluster.apply_config("lb1", &document).unwrap();
     (bed, ours)
@@ -145,7 +145,7 @@ fn client_without_a_trusted_certificate_is_rejected_and_logged() {
     let url = format!("https://{}", admin_address(&bed, "lb1"));
     let query_node = |client: Option<IssuedCertificate>| {
         let (url, ca) = (&url, ours.certificate_pem());
-        block_on_in_host(bed.client(), || async move {
+        block_on_in_network_namespace(bed.client(), || async move {
             // With TLS 1.3 a client learns that it was rejected only when it reads (RFC 8446
             // §4.4.2.4).
             let channel = connect_tls(url, &ca, client.as_ref()).await?;

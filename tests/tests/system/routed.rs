@@ -65,7 +65,7 @@ fn count_announced_vips(bed: &TestBed, host: &str) -> usize {
 }
 
 /// Waits until the balancer `here` has routes for the VIPs and the balancer `there` has none.
-fn wait_for_routes_at(bed: &TestBed, here: &str, there: &str) {
+fn wait_until_vip_routes_move(bed: &TestBed, here: &str, there: &str) {
     let check_routes = || match (count_announced_vips(bed, here), count_announced_vips(bed, there)) {
         (2, 0) => Ok(()),
         announced => Err(format!("{here} and {there} have {announced:?} routes")),
@@ -90,13 +90,13 @@ fn measure_ownership_change(
     );
     let at = change(bed, &before);
     let after = bed.wait_for_owner_other_than(&before);
-    wait_for_routes_at(bed, &after, &before);
+    wait_until_vip_routes_move(bed, &after, &before);
     assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{what}: {:?}", stream.report());
     let report = stream.stop();
     println!(
         "{what}: {before} -> {after}, {} lost, {:?}",
         report.lost_datagrams(),
-        report.longest_gap_after(at)
+        report.longest_packet_loss_after(at)
     );
     assert!(report.longest_gap() < MAX_FAILOVER_OUTAGE, "{what}: {:?}", report.gaps);
     report
@@ -160,11 +160,11 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
     // The monitor process withdraws the routes of a daemon that is dead or paused.
     measure_ownership_change(&mut bed, "kill -9", |bed, owner| bed.cluster.sigkill(owner));
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     measure_ownership_change(&mut bed, "SIGSTOP", |bed, owner| {
         let (at, other) = (Instant::now(), bed.other_balancer(owner));
         bed.cluster.send_signal_to_node(owner, Signal::SIGSTOP);
-        wait_for_routes_at(bed, &other, owner);
+        wait_until_vip_routes_move(bed, &other, owner);
         bed.cluster.send_signal_to_node(owner, Signal::SIGCONT);
         at
     });
@@ -174,7 +174,7 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
         at
     });
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     // After a power loss the router withdraws the routes when BFD times out.
     measure_ownership_change(&mut bed, "power off", |bed, owner| {

@@ -128,7 +128,7 @@ fn witness_can_be_added_later_with_a_join_code() {
         .require_success("setup")
         .unwrap();
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let address = bed.cluster.cluster_address("wit").to_string();
     let join = ["node", "join", "3", "wit", &address, "--role", "witness"];
@@ -140,7 +140,7 @@ fn witness_can_be_added_later_with_a_join_code() {
     assert!(other.status.code() == Some(1) && other.stderr.contains("--name wit"), "{other:?}");
     run_setup(&bed, "wit", "wit", &["--join", &code]).require_success("setup").unwrap();
     bed.cluster.start("wit").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let members: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb2", &["node", "list"]).unwrap();
     let witness = members.as_array().unwrap().iter().find(|m| m["name"] == "wit").unwrap();
     assert!(witness["role"] == "witness" && witness["voter"] == true, "{members}");
@@ -153,12 +153,12 @@ fn join_code_alone_adds_a_node_that_the_cluster_does_not_know() {
         .require_success("setup")
         .unwrap();
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let code = create_join_code(&bed, "3", "witness");
     run_setup(&bed, "wit", "wit", &["--join", &code]).require_success("setup").unwrap();
     bed.cluster.start("wit").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let members: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb2", &["node", "list"]).unwrap();
     let witness = members.as_array().unwrap().iter().find(|m| m["name"] == "wit").unwrap();
     assert!(witness["role"] == "witness" && witness["voter"] == true, "{members}");
@@ -201,7 +201,7 @@ fn replace_lb2(bed: &mut TestBed) {
     let document = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     wait_until_all_backends_serve(bed);
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
-    bed.cluster.kill_without_death_notice("lb2");
+    bed.cluster.kill_daemon_and_monitor("lb2");
     let silent = |s: &Status| s.cluster.members.iter().any(|m| m.name == "lb2" && !m.alive);
     // A dead leader is still reported for a few milliseconds after it has become unreachable. The
     // survivor of a pair becomes the leader when it enters standalone mode.
@@ -233,7 +233,7 @@ fn replace_lb2(bed: &mut TestBed) {
     std::fs::rename(&file, &aside).unwrap();
     refused(bed, "lb2", &code, "is alive at");
     std::fs::rename(&aside, &file).unwrap();
-    bed.cluster.kill_without_death_notice("lb2");
+    bed.cluster.kill_daemon_and_monitor("lb2");
     bed.cluster
         .wait_for_status("lb1", "a leader other than lb2", CLUSTER_STATE_WAIT_TIMEOUT, has_new_leader)
         .unwrap();
@@ -255,7 +255,7 @@ fn replace_lb2(bed: &mut TestBed) {
     wipe_node(bed, "lb2");
     run_setup(bed, "lb2", "lb2", &options).require_success("setup --replace").unwrap();
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let status = bed.cluster.status("lb1").unwrap();
     let members = ids(&status);
     let new = members.iter().find(|(name, _)| name == "lb2").unwrap().1;

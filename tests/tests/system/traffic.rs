@@ -14,7 +14,7 @@ use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_lab::{Host, Lab};
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document, with_tolerant_health_checks,
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip, with_tolerant_health_checks,
 };
 
 const SYSLOG_PORT: u16 = 514;
@@ -32,7 +32,7 @@ pub(crate) const fn ports_for_mode(mode: &str) -> (u16, u16) {
     }
 }
 
-pub(crate) const TOPOLOGY_WITH_INSIDE_AND_ROUTER: StandardTopology = StandardTopology {
+pub(crate) const BACKEND_NETWORK_AND_ROUTER_TOPOLOGY: StandardTopology = StandardTopology {
     service_segment_backend_count: 3,
     inside_segment_backend_count: 2,
     has_remote_client: true,
@@ -41,7 +41,7 @@ pub(crate) const TOPOLOGY_WITH_INSIDE_AND_ROUTER: StandardTopology = StandardTop
 };
 
 /// Returns HTTP, TCP echo and UDP echo services for every mode and address family.
-pub(crate) fn all_modes_document(lab: &Lab) -> ClusterConfigBuilder {
+pub(crate) fn all_forwarding_modes_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for mode in FORWARDING_MODES {
         let (http, echo) = ports_for_mode(mode);
@@ -90,8 +90,8 @@ pub(crate) fn wait_for_backends(client: &Host, at: SocketAddr, count: usize) {
     .unwrap();
 }
 
-/// Waits until the owner forwards to every backend of [`all_modes_document`].
-pub(crate) fn wait_for_all_modes(client: &Host) {
+/// Waits until the owner forwards to every backend of [`all_forwarding_modes_config`].
+pub(crate) fn wait_until_all_modes_forward(client: &Host) {
     for mode in FORWARDING_MODES {
         for family in [0, 1] {
             wait_for_backends(
@@ -108,7 +108,7 @@ fn backend_count_for_mode(mode: &str) -> usize {
 }
 
 /// Starts a cluster that forwards to every backend of `document`, which is a variant of
-/// [`web_document`].
+/// [`standard_web_cluster_config`].
 pub(crate) fn start_forwarding_cluster(
     machine: MachineUsage,
     document: impl FnOnce(&Lab) -> ClusterConfigBuilder,
@@ -120,18 +120,20 @@ pub(crate) fn start_forwarding_cluster(
     bed
 }
 
-/// Starts a cluster that forwards to every backend of [`web_document`], with health checks that
+/// Starts a cluster that forwards to every backend of [`standard_web_cluster_config`], with health checks that
 /// tolerate a busy test machine.
 pub(crate) fn start_web_with_lenient_checks() -> TestBed {
-    start_forwarding_cluster(MachineUsage::Shared, |lab| with_lenient_health_checks(web_document(lab)))
+    start_forwarding_cluster(MachineUsage::Shared, |lab| {
+        with_lenient_health_checks(standard_web_cluster_config(lab))
+    })
 }
 
-/// Starts a cluster that forwards to every backend of [`all_modes_document`], with health checks
+/// Starts a cluster that forwards to every backend of [`all_forwarding_modes_config`], with health checks
 /// that tolerate a busy test machine.
 pub(crate) fn start_all_modes_cluster() -> TestBed {
-    let document = |lab: &Lab| with_lenient_health_checks(all_modes_document(lab));
-    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
-    wait_for_all_modes(bed.client());
+    let document = |lab: &Lab| with_lenient_health_checks(all_forwarding_modes_config(lab));
+    let bed = TestBed::start(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
+    wait_until_all_modes_forward(bed.client());
     bed
 }
 
@@ -226,7 +228,7 @@ fn vip_answers_icmp_echo_requests() {
     let bed = TestBed::start(
         MachineUsage::Shared,
         StandardTopology { has_remote_client: true, ..StandardTopology::default() },
-        web_document,
+        standard_web_cluster_config,
     );
     for from in ["client", "far"] {
         for family in [0, 1] {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::traffic::http::RequestLoop;
 use komainu_tests::{
@@ -59,7 +59,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
     let dir = bed.cluster.node_file_path(&owner).parent().unwrap().to_owned();
     let log = dir.join("upgrade.log");
-    let mut command = Command::new(find_test_binary().unwrap());
+    let mut command = Command::new(find_binary_under_test().unwrap());
     command.args([
         "upgrade",
         "--timeout",
@@ -90,7 +90,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     bed.cluster.set_node_binary("wit", Some(copy_binary_with_build_id(&bed, build)));
     bed.cluster.terminate("wit", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.start("wit").unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let plan = wait_for("the witness to be next", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let plan = bed.cluster.run_cli_on_node("lb1", &["upgrade", "--check"]).unwrap();
         if plan.stdout.contains("next: on wit") { Ok(plan.stdout) } else { Err(format!("{plan:?}")) }
@@ -105,7 +105,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
 /// Returns a copy of the binary with a different build ID.
 fn copy_binary_with_build_id(bed: &TestBed, build: &str) -> PathBuf {
     let path = bed.cluster.lab.dir().join("komainu-another");
-    std::fs::copy(find_test_binary().unwrap(), &path).unwrap();
+    std::fs::copy(find_binary_under_test().unwrap(), &path).unwrap();
     let mut sed = Command::new("sed");
     sed.env("LC_ALL", "C").args(["-i", &format!("s/{build}/0ddba111/g")]).arg(&path);
     assert!(sed.status().unwrap().success());

@@ -12,7 +12,9 @@ use komainu_lab::standard::{self, CHECK_INTERVAL_MS, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::{Host, Lab};
 use komainu_tests::http_service::{self, assert_response_ends_with};
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, toml_with_extra_service, vip, web_document};
+use komainu_tests::{
+    GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, toml_with_extra_service, vip,
+};
 use serde_json::Value;
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
@@ -91,7 +93,7 @@ fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
     let quiet = SocketAddr::new(bed.host("be1").ipv4_address(SERVICE_SEGMENT), NEVER_ACCEPTING_PORT);
     let listener = bed.host("be1").run_in_namespace(|| TcpListener::bind(quiet)).unwrap();
     listener.set_nonblocking(true).unwrap();
-    bed.form_cluster(web_document);
+    bed.form_cluster(standard_web_cluster_config);
     let document = toml_with_extra_service(&bed.cluster.lab, |service| {
         service.backends = vec![("quiet".to_owned(), quiet)]
     });
@@ -182,7 +184,7 @@ fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
 fn vip_probe_detects_a_firewall_that_blocks_the_proxy() {
     const SITE_HOST_NAME: &str = "shop.example";
     let document = |lab: &Lab| {
-        web_document(lab).with_service(http_service::https_service(
+        standard_web_cluster_config(lab).with_service(http_service::https_service(
             lab,
             "shop",
             0,
@@ -214,7 +216,7 @@ fn vip_probe_detects_a_firewall_that_blocks_the_proxy() {
 fn owner_with_a_blocked_switch_port_is_replaced_and_does_not_preempt() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let owner = bed.wait_for_owner();
-    let plain = web_document(&bed.cluster.lab).to_toml();
+    let plain = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let head = format!("[[group]]\nprefer = \"{owner}\"\npreempt = true\npreempt_delay_ms = 200\n");
     bed.cluster
         .try_apply_config("wit", &plain.replacen("[[group]]\n", &head, 1))

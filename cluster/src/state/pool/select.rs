@@ -13,7 +13,7 @@ use crate::state::change::ConfigProblem;
 use crate::state::model::{ServiceState, State};
 use crate::state::validate::{ValidationContext, validate};
 
-/// The outcome of [`State::select_pool_records`].
+/// The outcome of [`State::select_usable_dns_records`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DnsRecordSelection {
     /// The records that become backends, sorted by endpoint.
@@ -28,12 +28,16 @@ impl State {
     /// Selects the records that `service` can use, up to its `backend_dns_max`. Records with a
     /// lower priority value come first. Within a priority, records that are already in use come
     /// first. A record that repeats a configured backend is skipped.
-    pub fn select_pool_records(&self, service: &ServiceState, records: &[PoolRecord]) -> DnsRecordSelection {
+    pub fn select_usable_dns_records(
+        &self,
+        service: &ServiceState,
+        records: &[PoolRecord],
+    ) -> DnsRecordSelection {
         let in_use: BTreeSet<SocketAddr> = service.pool_records().iter().map(|r| r.endpoint).collect();
         let mut records = records.to_vec();
         records.sort_by_key(|r| (r.priority, !in_use.contains(&r.endpoint), *r));
         let config = service.to_config(false);
-        let mut taken = UsedNamesAndEndpoints::from_service(&config);
+        let mut taken = UsedBackendNamesAndEndpoints::from_service(&config);
         records.retain(|r| taken.insert(&config, r.endpoint));
         let rejected = self.unusable_endpoints(service, records.iter().map(|r| r.endpoint).collect());
         records.retain(|r| !rejected.contains_key(&r.endpoint));
@@ -52,7 +56,7 @@ impl State {
     ) -> BTreeMap<SocketAddr, String> {
         let mut rejected = BTreeMap::new();
         let own: BTreeSet<IpAddr> = self.groups.iter().flat_map(|g| g.addresses()).collect();
-        let shared = self.other_transparent_backends(&service.config);
+        let shared = self.backends_of_other_transparent_services(&service.config);
         endpoints.retain(|endpoint| {
             let ports = backend_reply_ports(&service.config, endpoint.port());
             let mut users = shared.get(&endpoint.ip()).into_iter().flatten();
@@ -73,13 +77,13 @@ impl State {
         let config = Service { backend_dns: None, backend_dns_max: None, ..service.config.clone() };
         let groups = self.group(service.group).map(|g| g.config.clone()).into_iter().collect();
         let mut trial = Document { groups, services: vec![config] };
-        let unrelated = validate_with_endpoints(&mut trial, &[]);
+        let unrelated = validate_candidate_backends(&mut trial, &[]);
         // Validate many endpoints at once, and split the list only where that fails.
         let mut lists: Vec<&[SocketAddr]> =
             endpoints.chunks(crate::state::MAX_BACKENDS_PER_SERVICE).collect();
         while let Some(list) = lists.pop() {
             let problem =
-                validate_with_endpoints(&mut trial, list).into_iter().find(|p| !unrelated.contains(p));
+                validate_candidate_backends(&mut trial, list).into_iter().find(|p| !unrelated.contains(p));
             match (problem, list) {
                 (None, _) | (_, []) => {}
                 (Some(problem), [endpoint]) => _ = rejected.insert(*endpoint, problem.reason),
@@ -92,7 +96,10 @@ impl State {
     /// Returns the backends of other `nat-transparent` services, which `service` must not use too.
     /// The map is keyed by backend address. Each value lists the ports that the backend replies
     /// from, with the name of the service that uses them.
-    fn other_transparent_backends(&self, service: &Service) -> BTreeMap<IpAddr, Vec<(Ports, &str)>> {
+    fn backends_of_other_transparent_services(
+        &self,
+        service: &Service,
+    ) -> BTreeMap<IpAddr, Vec<(Ports, &str)>> {
         let mut found: BTreeMap<IpAddr, Vec<(Ports, &str)>> = BTreeMap::new();
         if service.mode != Mode::NatTransparent {
             return found;
@@ -111,16 +118,16 @@ impl State {
 }
 
 /// The backend names and endpoints that are already in use in one service.
-pub(super) struct UsedNamesAndEndpoints {
+pub(super) struct UsedBackendNamesAndEndpoints {
     names: BTreeSet<String>,
     endpoints: BTreeSet<SocketAddr>,
 }
 
-impl UsedNamesAndEndpoints {
+impl UsedBackendNamesAndEndpoints {
     /// Collects the configured backends of `service`.
     pub(super) fn from_service(service: &Service) -> Self {
         let backends = service.backends.iter();
-        UsedNamesAndEndpoints {
+        UsedBackendNamesAndEndpoints {
             names: backends.clone().map(|b| b.name.clone()).collect(),
             endpoints: backends.map(|b| SocketAddr::new(b.address, b.port)).collect(),
         }
@@ -139,7 +146,7 @@ fn backend_reply_ports(service: &Service, port: u16) -> Ports {
 
 /// Tests whether `endpoints` are valid backends, and returns the validation errors. It overwrites
 /// the backends of every service in the scratch configuration `trial`.
-fn validate_with_endpoints(trial: &mut Document, endpoints: &[SocketAddr]) -> Vec<ConfigProblem> {
+fn validate_candidate_backends(trial: &mut Document, endpoints: &[SocketAddr]) -> Vec<ConfigProblem> {
     let backend = |(at, endpoint): (usize, &SocketAddr)| Backend {
         name: at.to_string(),
         address: endpoint.ip(),

@@ -11,7 +11,7 @@ fn configured_document(edit: impl FnOnce(&mut Service)) -> Document {
     document
 }
 
-fn running_state_machine(edit: impl FnOnce(&mut Service)) -> TestStateMachine {
+fn active_backup_state_machine(edit: impl FnOnce(&mut Service)) -> TestStateMachine {
     let mut m = TestStateMachine::new();
     m.apply_document(configured_document(edit));
     m.mark_all_backends_up();
@@ -46,7 +46,7 @@ fn first_backend_becomes_active_even_if_another_passes_its_check_earlier() {
 #[test]
 fn returning_backend_becomes_active_only_with_failback() {
     for (failback, active) in [(false, "be2"), (true, "be1")] {
-        let mut m = running_state_machine(|s| s.failback = failback);
+        let mut m = active_backup_state_machine(|s| s.failback = failback);
         m.set_health("be1", Health::Down);
         assert_backends_in_use(&m, &["be2"], &["be2"]);
         let event = m.state.events.back().unwrap();
@@ -59,7 +59,7 @@ fn returning_backend_becomes_active_only_with_failback() {
 
 #[test]
 fn only_a_drain_of_the_active_backend_keeps_its_connections() {
-    let mut m = running_state_machine(|_| {});
+    let mut m = active_backup_state_machine(|_| {});
     m.set_admin_state("be3", AdminState::Draining);
     assert_backends_in_use(&m, &["be1"], &["be1"]);
     m.set_admin_state("be1", AdminState::Draining);
@@ -79,7 +79,7 @@ fn only_a_drain_of_the_active_backend_keeps_its_connections() {
 
 #[test]
 fn backup_backend_is_chosen_last_and_yields_to_a_regular_backend() {
-    let mut m = running_state_machine(|s| s.backends[..2].iter_mut().for_each(|b| b.backup = true));
+    let mut m = active_backup_state_machine(|s| s.backends[..2].iter_mut().for_each(|b| b.backup = true));
     assert_backends_in_use(&m, &["be3"], &["be3"]);
     m.set_health("be3", Health::Down);
     assert_backends_in_use(&m, &["be1"], &["be1"]);
@@ -89,7 +89,7 @@ fn backup_backend_is_chosen_last_and_yields_to_a_regular_backend() {
 
 #[test]
 fn active_backend_survives_configuration_changes_and_a_new_owner() {
-    let mut m = running_state_machine(|_| {});
+    let mut m = active_backup_state_machine(|_| {});
     m.set_health("be1", Health::Down);
     m.set_health("be1", Health::Up);
     m.assign_owner("web", 2);
@@ -129,9 +129,12 @@ fn all_vips_of_a_service_use_the_same_active_backend() {
 
 #[test]
 fn backends_count_as_failed_only_while_fewer_than_expected_are_up() {
-    let mut m = running_state_machine(|s| s.expected_backends = Some(2));
+    let mut m = active_backup_state_machine(|s| s.expected_backends = Some(2));
     let status = |m: &TestStateMachine| {
-        (m.web_service().missing_backend_count(), m.web_service().is_backend_failed(m.backend_named("be1")))
+        (
+            m.web_service().expected_backends_shortfall(),
+            m.web_service().is_backend_failed(m.backend_named("be1")),
+        )
     };
     m.set_health("be1", Health::Down);
     assert_eq!(status(&m), (0, false));

@@ -122,7 +122,7 @@ fn data_in_a_newer_format_is_rejected() {
 #[should_panic(expected = "log entry 4 applied after 4")]
 fn applying_log_entries_out_of_order_panics() {
     let mut state = State { index: 4, ..State::default() };
-    state.skip_empty_log_entry(4);
+    state.advance_past_empty_log_entry(4);
 }
 
 #[test]

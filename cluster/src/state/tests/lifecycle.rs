@@ -41,16 +41,16 @@ fn scheduler_change_that_rekeys_the_maglev_table_starts_a_weight_transition() {
         let mut d = three_backend_document();
         d.services[0].scheduler = scheduler;
         m.apply_document(d);
-        m.web_service().tables_keyed_by_address()
+        m.web_service().maglev_tables_hash_backend_address()
     };
     assert_eq!(schedule(&mut m, Scheduler::SourceIp), (false, false));
     assert_eq!(m.web_service().transition, None);
     assert_eq!(schedule(&mut m, Scheduler::SourceIpShared), (true, false), "older flows go by the old table");
     assert_eq!(schedule(&mut m, Scheduler::SourceIp), (false, false));
-    assert!(m.web_service().any_maglev_slot_may_have_old_flows());
+    assert!(m.web_service().has_overlapping_weight_changes());
     assert_eq!(schedule(&mut m, Scheduler::SourceIpShared), (true, false));
     m.finish_weight_transition();
-    assert_eq!(m.web_service().tables_keyed_by_address(), (true, true));
+    assert_eq!(m.web_service().maglev_tables_hash_backend_address(), (true, true));
 }
 
 #[test]
@@ -58,12 +58,12 @@ fn weight_changes_start_and_extend_a_transition_until_it_is_finished() {
     let mut m = TestStateMachine::with_backends_up();
     m.set_health("be1", Health::Down);
     assert_eq!(m.backend_weights(), [("be1", 0, 1), ("be2", 1, 1), ("be3", 1, 1)]);
-    assert!(!m.web_service().any_maglev_slot_may_have_old_flows());
+    assert!(!m.web_service().has_overlapping_weight_changes());
     assert!(!m.web_service().keeps_existing_flows(m.backend_named("be1")));
     m.apply_ok(Change::BackendWeight { service: "web".into(), backend: "be2".into(), weight: 7 });
     assert_eq!(m.backend_weights(), [("be1", 0, 1), ("be2", 7, 1), ("be3", 1, 1)]);
     assert!(
-        m.web_service().any_maglev_slot_may_have_old_flows(),
+        m.web_service().has_overlapping_weight_changes(),
         "flows from in between may be remembered anywhere"
     );
     // Restoring the original weights does not end the transition, because flows that began between
@@ -525,7 +525,7 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
     let expired = Change::DrainExpired { backend, started_index: started.started_index };
     assert_eq!(
         timers.update_from_state(&m.state, at(0), None),
-        DueChanges { changes: vec![], next_due_at: Some(at(100)) }
+        ExpiredTimerChanges { changes: vec![], next_due_at: Some(at(100)) }
     );
     assert_eq!(timers.drain_time_left(&m.state, backend, at(30)), Some(Duration::from_secs(70)));
     // The 60 s timer of the backend weight transition has expired, but the transition must wait for
@@ -533,7 +533,7 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
     assert_eq!(timers.update_from_state(&m.state, at(99), None).changes, []);
     assert_eq!(
         timers.update_from_state(&m.state, at(100), None),
-        DueChanges { changes: vec![expired.clone()], next_due_at: Some(at(101)) }
+        ExpiredTimerChanges { changes: vec![expired.clone()], next_due_at: Some(at(101)) }
     );
     assert_eq!(timers.update_from_state(&m.state, at(100), None).changes, [], "asked already");
     assert_eq!(
@@ -556,7 +556,7 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
     for change in due.changes {
         m.apply_ok(change);
     }
-    assert_eq!(timers.update_from_state(&m.state, at(103), None), DueChanges::default());
+    assert_eq!(timers.update_from_state(&m.state, at(103), None), ExpiredTimerChanges::default());
     assert_eq!(timers.drain_time_left(&m.state, backend, at(103)), None);
 }
 

@@ -62,7 +62,7 @@ impl TestStateMachine {
     }
 
     /// Removes the backends that have left DNS and whose drain ends within `seconds`.
-    fn expire_pool_drains(&mut self, seconds: u64) {
+    fn expire_dns_backend_drains(&mut self, seconds: u64) {
         let (mut timers, start) = (Timers::new(), Instant(0));
         let mut due = timers.update_from_state(&self.state, start, None).changes;
         due.extend(
@@ -90,13 +90,13 @@ fn address_that_leaves_dns_is_drained_and_then_removed() {
     );
     m.set_health(&backend_name_for_host(2), Health::Down);
     assert!(!m.web_service().is_backend_failed(m.backend_named(&backend_name_for_host(2))));
-    m.expire_pool_drains(59);
+    m.expire_dns_backend_drains(59);
     assert!(
         m.web_service().backend_named(&backend_name_for_host(2)).is_none(),
         "a backend that is down is removed at once"
     );
     assert_eq!(m.pool_weights(), [(1, 1), (3, 0), (4, 1)]);
-    m.expire_pool_drains(60);
+    m.expire_dns_backend_drains(60);
     assert_eq!(m.pool_weights(), [(1, 1), (4, 1)]);
     assert_eq!((m.state.revision, m.state.history.len()), (1, 1), "the pool is not configuration");
 }
@@ -146,7 +146,7 @@ fn conversion_between_configured_backends_and_a_pool_keeps_them_running() {
 #[test]
 fn full_dns_pool_keeps_its_backends_and_limits_those_that_left_dns() {
     let mut m = TestStateMachine::with_pool(&[5, 6], |s| s.backend_dns_max = Some(2));
-    assert!(m.state.select_pool_records(m.web_service(), &pool_records(&[1, 5, 6])).hit_backend_limit);
+    assert!(m.state.select_usable_dns_records(m.web_service(), &pool_records(&[1, 5, 6])).hit_backend_limit);
     m.apply_dns_records(pool_records(&[1, 5, 6]));
     assert_eq!(m.pool_weights(), [(5, 1), (6, 1)]);
     m.apply_dns_records(pool_records(&[3, 4]));
@@ -183,7 +183,7 @@ fn records_that_would_be_invalid_backends_are_skipped() {
         ["0.0.0.0", "127.0.0.1", "192.0.2.100", "203.0.113.1", "224.0.0.1", "240.1.0.1", "2001:db8:1::1"];
     let mut found = pool_records(&[7, 8, 8, 9]);
     found.extend(bad.map(pool_record));
-    let rejected = m.state.select_pool_records(m.web_service(), &found).rejected_endpoints;
+    let rejected = m.state.select_usable_dns_records(m.web_service(), &found).rejected_endpoints;
     assert_eq!(rejected.keys().map(|at| at.ip().to_string()).collect::<Vec<_>>(), bad);
     m.apply_dns_records(found);
     assert_eq!(m.pool_weights(), [(9, 1), (7, 1), (8, 1)]);

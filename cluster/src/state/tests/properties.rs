@@ -111,13 +111,13 @@ fn any_change() -> impl Strategy<Value = Change> {
 
 /// The IDs allocated so far. IDs must increase, and a removed ID must never return.
 #[derive(Default)]
-struct SeenIds {
+struct PreviouslySeenIds {
     backends: BTreeSet<u32>,
     removed_backends: BTreeSet<u32>,
     ownership_epoch_by_group: BTreeMap<GroupId, u64>,
 }
 
-fn check_invariants(state: &State, seen: &mut SeenIds) -> Result<(), TestCaseError> {
+fn check_invariants(state: &State, seen: &mut PreviouslySeenIds) -> Result<(), TestCaseError> {
     // The active configuration passes validation, except for errors about addresses that are still
     // reserved for a previous owner.
     prop_assert_eq!(
@@ -173,7 +173,7 @@ proptest! {
     #[test]
     fn any_commands_keep_the_invariants(changes in prop::collection::vec(any_change(), 1..40)) {
         let mut m = TestStateMachine::new();
-        let mut seen = SeenIds::default();
+        let mut seen = PreviouslySeenIds::default();
         let mut replayed = State::default();
         let mut log = Vec::new();
         for (i, role) in [(1, Role::Balancer), (2, Role::Balancer), (3, Role::Witness)] {

@@ -165,7 +165,7 @@ impl Validator<'_> {
 
     /// Rejects `nat-transparent` services that share a backend endpoint, because replies are
     /// matched to their service by that endpoint alone.
-    pub(super) fn check_shared_transparent_backends(&mut self) {
+    pub(super) fn reject_shared_transparent_backends(&mut self) {
         let mut seen: BTreeMap<(IpAddr, u16, Protocol), &str> = BTreeMap::new();
         let document = self.document;
         let transparent =

@@ -80,7 +80,7 @@ impl Validator<'_> {
                         self.reject(&path, address, format!("{first} is the same address"), action);
                     }
                     self.check_address_is_free(&path, address, old_name);
-                    self.check_not_a_machine_address(&path, address);
+                    self.reject_address_assigned_to_node(&path, address);
                 }
             }
         }
@@ -105,7 +105,7 @@ impl Validator<'_> {
     fn check_address_is_free(&mut self, path: &str, address: IpAddr, old_name: &str) {
         let context = self.context;
         let owner = context.group_owners.get(old_name);
-        let groups = self.applied_groups_by_address.get(&address).cloned().unwrap_or_default();
+        let groups = self.current_vip_groups_by_address.get(&address).cloned().unwrap_or_default();
         for name in groups.into_iter().filter(|name| *name != old_name) {
             if let Some(&node) = context.group_owners.get(name) {
                 let reason = format!(
@@ -121,8 +121,10 @@ impl Validator<'_> {
                 );
             }
         }
-        for &(_, node) in
-            context.addresses_held_by_nodes.iter().filter(|(a, node)| *a == address && owner != Some(node))
+        for &(_, node) in context
+            .reserved_addresses_with_former_owner
+            .iter()
+            .filter(|(a, node)| *a == address && owner != Some(node))
         {
             let reason = format!(
                 "{} was the previous owner of this address and may still answer for \
@@ -136,9 +138,9 @@ impl Validator<'_> {
     /// Rejects a new group address that is assigned to a node, because the node would become
     /// unreachable there. An address that is already in the active configuration only causes a
     /// warning in `status`, so that it does not block unrelated changes.
-    fn check_not_a_machine_address(&mut self, path: &str, address: IpAddr) {
+    fn reject_address_assigned_to_node(&mut self, path: &str, address: IpAddr) {
         let context = self.context;
-        if self.applied_groups_by_address.contains_key(&address) {
+        if self.current_vip_groups_by_address.contains_key(&address) {
             return;
         }
         if let Some((_, reason)) = context.machine_addresses.iter().find(|(a, _)| *a == address) {

@@ -175,7 +175,9 @@ impl Validator<'_> {
                 action,
             );
         }
-        for (j, text) in http.match_headers.iter().enumerate().filter(|(_, text)| !is_header_match(text)) {
+        for (j, text) in
+            http.match_headers.iter().enumerate().filter(|(_, text)| !is_valid_header_matcher(text))
+        {
             let action = format!(
                 "write \"Name: value\", or \"Name:\" to match any value; use at most {MAX_PATH_LEN} \
                  printable ASCII characters; the name may contain only A-Z a-z 0-9 - _"
@@ -267,7 +269,7 @@ impl Validator<'_> {
         self.check_backend_settings(path, http);
         self.check_client_settings(path, service, http);
         self.check_tls_passthrough(path, http);
-        self.check_logins(path, service, http);
+        self.check_basic_auth_users(path, service, http);
         self.check_auth_url(path, http);
         self.check_certificates_exist(path, service, http);
     }
@@ -285,7 +287,8 @@ impl Validator<'_> {
             }
             return;
         }
-        let missing = hosts_not_in_certificates(http, &lower_case_names(certificates.iter().flatten()));
+        let missing =
+            hosts_without_certificate_coverage(http, &lower_case_names(certificates.iter().flatten()));
         if let Some(first) = missing.first() {
             let data = ChangeWarning::HostWithoutCertificate {
                 service: service.name.clone(),
@@ -543,7 +546,7 @@ impl Validator<'_> {
                     continue;
                 }
             }
-            let paths = paths::matched_prefixes(http);
+            let paths = paths::path_prefixes_to_match(http);
             let conflict = hosts.iter().find_map(|host| {
                 let (other, name) =
                     listener.passthrough_by_host.insert(host, (is_passthrough, &service.name))?;
@@ -618,7 +621,7 @@ fn is_valid_header(text: &str) -> bool {
 
 /// Returns whether `text` is valid in `match_headers`. The header name may contain fewer characters
 /// than usual, because it becomes an argument in a HAProxy rule.
-fn is_header_match(text: &str) -> bool {
+fn is_valid_header_matcher(text: &str) -> bool {
     let name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
     text.len() <= MAX_PATH_LEN
         && is_valid_header(text)
@@ -630,14 +633,14 @@ fn is_valid_cookie(cookie: &str) -> bool {
         && cookie.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
-/// Returns certificate host names in lower case, as [`hosts_not_in_certificates`] expects them.
+/// Returns certificate host names in lower case, as [`hosts_without_certificate_coverage`] expects them.
 fn lower_case_names<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
     names.map(|name| name.to_ascii_lowercase()).collect()
 }
 
 /// Returns the hosts that none of the certificate `names` covers. A wildcard covers exactly one
 /// label (RFC 9525 §6.3).
-fn hosts_not_in_certificates<'a>(http: &'a Http, names: &HashSet<String>) -> Vec<&'a str> {
+fn hosts_without_certificate_coverage<'a>(http: &'a Http, names: &HashSet<String>) -> Vec<&'a str> {
     let lacks = |host: &&str| {
         let host = host.to_ascii_lowercase();
         let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
@@ -652,7 +655,7 @@ impl State {
         let names = lower_case_names(self.certificates.iter().flat_map(|c| &c.hosts));
         let services = self.services.iter().filter_map(|s| {
             let http = s.config.http.as_ref().filter(|http| http.tls)?;
-            Some((s.config.name.as_str(), hosts_not_in_certificates(http, &names)))
+            Some((s.config.name.as_str(), hosts_without_certificate_coverage(http, &names)))
         });
         services.filter(|(_, hosts)| !hosts.is_empty()).collect()
     }
@@ -694,9 +697,9 @@ mod tests {
         for text in ["", "X-A", "X A: b", ": b", "X-A: b\nX-B: c", "X-A: é", "X-A : b"] {
             assert!(!is_valid_header(text), "{text:?}");
         }
-        assert!(is_header_match("X-Beta:") && is_header_match("X-Version: } %[src] 'a'"));
+        assert!(is_valid_header_matcher("X-Beta:") && is_valid_header_matcher("X-Version: } %[src] 'a'"));
         for text in ["X-Beta", "X(a): b", "X'a: b", "X.a,b: c", "X-A: b\nX-B: c"] {
-            assert!(!is_header_match(text), "{text:?}");
+            assert!(!is_valid_header_matcher(text), "{text:?}");
         }
         assert!(
             is_valid_cookie("SRV_1")
@@ -787,7 +790,7 @@ mod tests {
     fn wildcard_certificate_covers_exactly_one_label() {
         let lacks = |name: &str, host: &str| {
             let http = Http { hosts: vec![host.to_owned()], ..Http::default() };
-            !hosts_not_in_certificates(&http, &lower_case_names([name.to_owned()].iter())).is_empty()
+            !hosts_without_certificate_coverage(&http, &lower_case_names([name.to_owned()].iter())).is_empty()
         };
         assert!(!lacks("*.example.com", "www.example.com") && !lacks("Example.com", "example.com"));
         assert!(lacks("*.example.com", "example.com") && lacks("*.example.com", "a.b.example.com"));

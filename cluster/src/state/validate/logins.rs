@@ -11,7 +11,7 @@ use super::{Validator, quote_for_error_message};
 use crate::state::user::is_user_name;
 
 /// Maximum number of users in one service.
-const MAX_LOGINS: usize = 1000;
+const MAX_BASIC_AUTH_USERS: usize = 1000;
 /// Maximum cost of a bcrypt hash. At this cost a login blocks a thread of the proxy for 65 ms, and
 /// each further step doubles that time.
 const MAX_BCRYPT_COST: u32 = 10;
@@ -23,10 +23,10 @@ const YESCRYPT_COSTS: [&str; 3] = ["j7T", "j8T", "j9T"];
 
 impl Validator<'_> {
     /// Validates the names and password hashes in `users`.
-    pub(super) fn check_logins(&mut self, path: &str, service: &Service, http: &Http) {
+    pub(super) fn check_basic_auth_users(&mut self, path: &str, service: &Service, http: &Http) {
         let path = format!("{path}.users");
-        if http.users.len() > MAX_LOGINS {
-            let reason = format!("a service can have at most {MAX_LOGINS} users");
+        if http.users.len() > MAX_BASIC_AUTH_USERS {
+            let reason = format!("a service can have at most {MAX_BASIC_AUTH_USERS} users");
             self.reject(&path, http.users.len(), reason, "use auth_url with an authentication service");
         }
         let mut names = BTreeSet::new();

@@ -5,7 +5,7 @@ use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::{DeadBackend, Mode, Scheduler, Service};
 
 use super::{Validator, quote_for_error_message};
-use crate::state::limits::{MAX_BACKENDS_PER_SERVICE, MAX_POOL_BACKENDS_TOTAL};
+use crate::state::limits::{MAX_BACKENDS_PER_SERVICE, MAX_DNS_BACKENDS_TOTAL};
 use crate::state::pool::{PoolName, max_dns_backends};
 
 /// The advice for a value of `backend_dns` that has the wrong form.
@@ -13,11 +13,11 @@ const DNS_NAME_FORMAT_HINT: &str =
     "use \"app.example.com:8080\" for A and AAAA records, or \"_app._tcp.example.com\" for SRV records";
 
 impl Validator<'_> {
-    pub(super) fn check_pool_settings(&mut self, path: &str, service: &Service) {
+    pub(super) fn check_backend_pool_settings(&mut self, path: &str, service: &Service) {
         self.check_active_backup(path, service);
         match &service.backend_dns {
             Some(name) => {
-                self.check_pool_name(&format!("{path}.backend_dns"), service, name);
+                self.check_backend_dns_name(&format!("{path}.backend_dns"), service, name);
                 self.check_pool_size(&format!("{path}.backend_dns_max"), service);
             }
             None => {
@@ -61,7 +61,7 @@ impl Validator<'_> {
         }
     }
 
-    fn check_pool_name(&mut self, path: &str, service: &Service, name: &str) {
+    fn check_backend_dns_name(&mut self, path: &str, service: &Service, name: &str) {
         let (mode, is_range) = (service.mode, service.last_port.is_some());
         let wrong_port = match PoolName::parse(name) {
             Err(error) => {
@@ -128,10 +128,10 @@ impl Validator<'_> {
         let pools = || document.services.iter().filter(|s| s.backend_dns.is_some());
         if pools().next().is_some_and(|first| std::ptr::eq(first, service)) {
             let total: usize = pools().map(|s| max_dns_backends(s).min(MAX_BACKENDS_PER_SERVICE)).sum();
-            if total > MAX_POOL_BACKENDS_TOTAL {
+            if total > MAX_DNS_BACKENDS_TOTAL {
                 let reason = format!(
                     "DNS discovery could add {total} backends to all services together, but the limit is \
-                     {MAX_POOL_BACKENDS_TOTAL}"
+                     {MAX_DNS_BACKENDS_TOTAL}"
                 );
                 self.reject(path, limit, reason, "lower backend_dns_max in some services");
             }

@@ -39,7 +39,7 @@ struct TransparentBackendRef {
     backend_index: usize,
     vip: IpAddr,
     /// Whether the backend replies from the port that the client connected to.
-    replies_from_vip_port: bool,
+    replies_from_requested_port: bool,
 }
 
 impl Validator<'_> {
@@ -124,7 +124,7 @@ impl Validator<'_> {
                     service_index: i,
                     backend_index: j,
                     vip: service.vip,
-                    replies_from_vip_port: keeps_port,
+                    replies_from_requested_port: keeps_port,
                 };
                 backends.entry((backend.address, service.protocol)).or_default().push((ports, source));
             }
@@ -132,13 +132,13 @@ impl Validator<'_> {
         // One port range may lie inside another on the same VIP. The service with the inner range
         // receives the requests to those ports, so it also gets the replies from them.
         let may_nest = |outer: TransparentBackendRef, inner: TransparentBackendRef| {
-            outer.vip == inner.vip && inner.replies_from_vip_port
+            outer.vip == inner.vip && inner.replies_from_requested_port
         };
         for (a, b) in backends.into_values().flat_map(|ranges| find_overlapping_ranges(ranges, may_nest)) {
             let (first, second) = (&document.services[a.service_index], &document.services[b.service_index]);
             if first.last_port.is_none() && second.last_port.is_none() {
                 // Skip two single-port services that share a backend, because
-                // `check_shared_transparent_backends` already reports them.
+                // `reject_shared_transparent_backends` already reports them.
                 continue;
             }
             let backend = &second.backends[b.backend_index];

@@ -7,7 +7,7 @@ use komainu_proto::domain::{Encapsulation, HealthCheck, Mode, Service};
 use komainu_proto::{health_keys, service_keys};
 
 use super::{
-    MAX_CHECK_TEXT_LEN, MAX_CLIENT_NETWORKS, MAX_NAME_LEN, Validator, address_family_name, group_path,
+    MAX_CHECK_PATH_HOST_LEN, MAX_CLIENT_NETWORKS, MAX_NAME_LEN, Validator, address_family_name, group_path,
     quote_for_error_message, request,
 };
 
@@ -16,7 +16,7 @@ impl Validator<'_> {
         let mut names = BTreeMap::new();
         let mut endpoints = BTreeMap::new();
         for (i, service) in self.document.services.iter().enumerate() {
-            if self.is_at_problem_limit() {
+            if self.has_reached_error_limit() {
                 return;
             }
             let path = self.service_path(i);
@@ -46,8 +46,8 @@ impl Validator<'_> {
                     "change the vip, port or protocol, or merge the two services",
                 );
             }
-            self.check_forwarding_mode(&path, service, self.is_service_copy_for_extra_vip(i));
-            if !self.is_service_copy_for_extra_vip(i) {
+            self.check_forwarding_mode(&path, service, self.is_additional_vip_entry(i));
+            if !self.is_additional_vip_entry(i) {
                 self.check_vips(&path, service);
             }
             service_keys!(ranges { self, &path, service });
@@ -56,7 +56,7 @@ impl Validator<'_> {
             self.check_backends(&path, service);
             self.check_protocol_settings(&format!("{path}.health"), &service.health);
             self.check_connection_settings(&path, service);
-            self.check_pool_settings(&path, service);
+            self.check_backend_pool_settings(&path, service);
         }
     }
 
@@ -153,7 +153,7 @@ impl Validator<'_> {
         };
         let group_path = group_path(i, group);
         for vip in service.addresses().iter().filter(|vip| !is_copy && !group.vips.contains(vip)) {
-            if self.is_at_problem_limit() {
+            if self.has_reached_error_limit() {
                 return;
             }
             let vips: Vec<_> = group.vips.iter().map(IpAddr::to_string).collect();
@@ -220,10 +220,10 @@ impl Validator<'_> {
             );
         }
         let is_invalid_text =
-            |text: &str| text.len() > MAX_CHECK_TEXT_LEN || !text.chars().all(|c| c.is_ascii_graphic());
+            |text: &str| text.len() > MAX_CHECK_PATH_HOST_LEN || !text.chars().all(|c| c.is_ascii_graphic());
         if !h.path.starts_with('/') || is_invalid_text(&h.path) {
             let action = format!(
-                "start it with / and use at most {MAX_CHECK_TEXT_LEN} printable ASCII characters, without spaces"
+                "start it with / and use at most {MAX_CHECK_PATH_HOST_LEN} printable ASCII characters, without spaces"
             );
             self.reject(
                 &format!("{path}.path"),

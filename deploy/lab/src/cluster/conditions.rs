@@ -41,7 +41,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Times out after `limit`.
-    pub fn wait_until_formed(&self, limit: Duration) -> Result<()> {
+    pub fn wait_until_cluster_formed(&self, limit: Duration) -> Result<()> {
         let running = self.running_nodes();
         for name in &running {
             self.wait_for_status(name, "the cluster to form", limit, |s| {

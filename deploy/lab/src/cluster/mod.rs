@@ -109,7 +109,7 @@ impl Cluster {
         let hosts: Vec<String> = lab.hosts().map(|(name, _)| name.to_owned()).collect();
         let members: Vec<(String, u64)> =
             hosts.iter().filter(|h| h.starts_with("lb") || *h == "wit").cloned().zip(1..).collect();
-        let mut cluster = Cluster::without_nodes(lab, binary, lane)?;
+        let mut cluster = Cluster::new_empty_cluster(lab, binary, lane)?;
         for (host, id) in &members {
             cluster.add_node(&NodeSpec {
                 host: host.clone(),
@@ -128,7 +128,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the binary is missing, the key cannot be generated, or the kernel rejects the
     /// preparation for XDP.
-    pub fn without_nodes(lab: Lab, binary: PathBuf, lane: Option<&str>) -> Result<Cluster> {
+    pub fn new_empty_cluster(lab: Lab, binary: PathBuf, lane: Option<&str>) -> Result<Cluster> {
         if !binary.is_file() {
             return Err(LabError::NoBinary { path: binary });
         }
@@ -288,7 +288,7 @@ impl Cluster {
 
     /// Kills a node and its monitor process with SIGKILL, so that the other nodes are not notified,
     /// as in a power failure. Returns the time of the signal.
-    pub fn kill_without_death_notice(&mut self, name: &str) -> Instant {
+    pub fn kill_daemon_and_monitor(&mut self, name: &str) -> Instant {
         let Some(process) = self.node_mut(name).process.take() else { return Instant::now() };
         for monitor in monitor_pids(process.pid()) {
             // Kill the monitor process. Pausing it with SIGSTOP would not be enough, because the
@@ -490,7 +490,7 @@ impl Drop for Cluster {
 ///
 /// # Errors
 /// Fails if the binary does not exist.
-pub fn find_test_binary() -> Result<PathBuf> {
+pub fn find_binary_under_test() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os(BINARY_ENV_VAR) {
         let path = std::path::absolute(path).unwrap_or_default();
         return if path.is_file() { Ok(path) } else { Err(LabError::NoBinary { path }) };

@@ -184,7 +184,7 @@ impl Status {
     }
 
     /// Returns whether there is a warning with this code and subject.
-    pub fn has_warning_about(&self, code: &str, subject: &str) -> bool {
+    pub fn has_warning_for_subject(&self, code: &str, subject: &str) -> bool {
         self.warnings.iter().any(|warning| warning.code == code && warning.subject == subject)
     }
 
@@ -205,7 +205,7 @@ impl Status {
 
     /// Returns whether every service has finished its Maglev table transition, which follows a
     /// change of backend weights.
-    pub fn has_no_transitions(&self) -> bool {
+    pub fn all_weight_transitions_finished(&self) -> bool {
         self.services.iter().all(|s| !s.in_transition)
     }
 

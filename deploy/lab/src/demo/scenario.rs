@@ -89,7 +89,7 @@ impl<'a> Scenario<'a> {
             rejoin_node(output, cluster)
         })();
         let wire = watch.stop();
-        summary.two_owners_ms = wire.total_overlap_ms();
+        summary.two_owners_ms = wire.total_split_brain_ms();
         result?;
         output.print_heading("Split-brain check");
         output.print_event(
@@ -124,7 +124,7 @@ fn start_cluster(output: &Output, cluster: &mut Cluster) -> Result<()> {
     output.print_heading("Starting the cluster");
     let begun = Instant::now();
     cluster.start_all()?;
-    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
     let status = cluster.status("lb1")?;
     output.print_event(
         "formed",
@@ -336,7 +336,7 @@ fn kill_the_owner(output: &Output, cluster: &mut Cluster) -> Result<u64> {
         return Err(no_reply_error("after the owner was killed"));
     }
     let report = stream.stop();
-    let gap = report.longest_gap_after(killed);
+    let gap = report.longest_packet_loss_after(killed);
     output.print_event(
         "failover",
         &format!(
@@ -358,7 +358,7 @@ fn rejoin_node(output: &Output, cluster: &mut Cluster) -> Result<()> {
     let owner = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     let begun = Instant::now();
     cluster.start_all()?;
-    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
     let still = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     output.print_event(
         "rejoined",

@@ -68,7 +68,7 @@ pub struct ChurnClient {
     state: Arc<Mutex<ChurnState>>,
     stop_requested: Arc<AtomicBool>,
     /// Whether stopping waits for pending attempts to complete.
-    await_pending_connects_on_stop: Arc<AtomicBool>,
+    finish_connects_before_stopping: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -121,7 +121,7 @@ impl ChurnClient {
         Ok(ChurnClient {
             state,
             stop_requested: stop,
-            await_pending_connects_on_stop: wait_for_pending,
+            finish_connects_before_stopping: wait_for_pending,
             thread: Some(thread),
         })
     }
@@ -135,7 +135,7 @@ impl ChurnClient {
 
     /// Stops the client after all pending attempts have completed, and returns its results.
     pub fn stop_after_pending_connects(self) -> ChurnReport {
-        self.await_pending_connects_on_stop.store(true, Ordering::Relaxed);
+        self.finish_connects_before_stopping.store(true, Ordering::Relaxed);
         self.stop()
     }
 

@@ -237,7 +237,9 @@ async fn run_connection_pool(
             set_connection_state(&states, number, ConnectionState::Alive { id, last_passed_check: 0 });
             let slot =
                 PooledConnectionHandle { connections: states, index_in_pool: number, connection_id: id };
-            if let Some(why) = exchange_until_closed(stream, &slot, check_receiver, interval, phase).await {
+            if let Some(why) =
+                ping_until_connection_closes(stream, &slot, check_receiver, interval, phase).await
+            {
                 slot.update_state(|state| *state = ConnectionState::Broken(why));
             }
         });
@@ -280,7 +282,7 @@ impl PooledConnectionHandle {
 
 /// Exchanges data until the connection breaks, and returns the error. Returns `None` if the client
 /// closed the connection.
-async fn exchange_until_closed(
+async fn ping_until_connection_closes(
     mut stream: TcpStream,
     slot: &PooledConnectionHandle,
     mut check_receiver: watch::Receiver<u64>,
@@ -296,7 +298,7 @@ async fn exchange_until_closed(
         wait = interval;
         let check_number = *check_receiver.borrow_and_update();
         let sent_at = Instant::now();
-        if let Err(e) = exchange_byte(&mut stream).await {
+        if let Err(e) = send_and_await_echo_byte(&mut stream).await {
             return Some(format!("{e}, {} ms after a byte was sent", sent_at.elapsed().as_millis()));
         }
         let is_still_open = slot.update_state(|state| {
@@ -308,7 +310,7 @@ async fn exchange_until_closed(
     }
 }
 
-async fn exchange_byte(stream: &mut TcpStream) -> io::Result<()> {
+async fn send_and_await_echo_byte(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(b"?").await?;
     match stream.read_u8().await? {
         b'?' => Ok(()),

@@ -53,7 +53,7 @@ struct StreamState {
     send_times: Vec<Instant>,
     // The backend that replied to each datagram, as a 1-based index into `backends`. The value 0
     // means that there was no reply.
-    replying_backends: Vec<u16>,
+    replying_backend_per_datagram: Vec<u16>,
     backends: Vec<String>,
     duplicate_replies: u64,
 }
@@ -100,7 +100,8 @@ impl UdpStream {
     /// Waits up to `limit` until `count` more datagrams have been answered. Returns `false` on
     /// timeout.
     pub fn wait_for_replies(&self, count: u64, limit: Duration) -> bool {
-        let answered = || self.lock().replying_backends.iter().filter(|&&b| b != 0).count() as u64;
+        let answered =
+            || self.lock().replying_backend_per_datagram.iter().filter(|&&b| b != 0).count() as u64;
         let goal = answered() + count;
         let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
@@ -138,8 +139,10 @@ impl UdpStream {
         let deadline = Instant::now() + REPLY_TIMEOUT;
         while Instant::now() < deadline {
             let state = self.lock();
-            let tail = &state.replying_backends
-                [state.replying_backends.len().saturating_sub(REPLY_TIMEOUT.as_millis() as usize)..];
+            let tail = &state.replying_backend_per_datagram[state
+                .replying_backend_per_datagram
+                .len()
+                .saturating_sub(REPLY_TIMEOUT.as_millis() as usize)..];
             let done = tail.iter().all(|&b| b != 0);
             drop(state);
             if done {
@@ -177,7 +180,7 @@ fn send_datagrams(
         {
             let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
             state.send_times.push(Instant::now());
-            state.replying_backends.push(0);
+            state.replying_backend_per_datagram.push(0);
         }
         // An ICMP error for an earlier datagram makes this send fail without sending, so retry
         // once.
@@ -212,7 +215,7 @@ fn receive_replies(socket: &UdpSocket, state: &Mutex<StreamState>, stop: &Atomic
                 state.backends.len() - 1
             }
         };
-        match state.replying_backends.get_mut(number) {
+        match state.replying_backend_per_datagram.get_mut(number) {
             Some(slot) if *slot == 0 => *slot = backend as u16 + 1,
             Some(_) => state.duplicate_replies += 1,
             None => {}
@@ -272,7 +275,7 @@ impl StreamReport {
         };
         let mut answered = 0;
         let mut counts = vec![0_u64; state.backends.len()];
-        for (number, &by) in state.replying_backends[..settled].iter().enumerate() {
+        for (number, &by) in state.replying_backend_per_datagram[..settled].iter().enumerate() {
             if by == 0 {
                 continue;
             }
@@ -300,14 +303,14 @@ impl StreamReport {
     /// Returns the length of the longest period of packet loss that began at or after `at`. A
     /// period that began up to one round-trip time earlier also counts, because its datagrams may
     /// have been in flight at `at`.
-    pub fn longest_gap_after(&self, at: Instant) -> Duration {
+    pub fn longest_packet_loss_after(&self, at: Instant) -> Duration {
         let at = at.checked_sub(MAX_ROUND_TRIP_TIME).unwrap_or(at);
         self.gaps.iter().filter(|g| g.started_at >= at).map(|g| g.duration).max().unwrap_or_default()
     }
 
     /// Returns the number of datagrams lost in periods of packet loss that began between `from` and
     /// `to`.
-    pub fn lost_between(&self, from: Instant, to: Instant) -> u64 {
+    pub fn datagrams_lost_between(&self, from: Instant, to: Instant) -> u64 {
         let from = from.checked_sub(MAX_ROUND_TRIP_TIME).unwrap_or(from);
         self.gaps.iter().filter(|g| g.started_at >= from && g.started_at <= to).map(|g| g.lost).sum()
     }
@@ -321,7 +324,7 @@ mod tests {
         let start = Instant::now();
         StreamState {
             send_times: (0..answered.len() as u64).map(|i| start + Duration::from_millis(i)).collect(),
-            replying_backends: answered.to_vec(),
+            replying_backend_per_datagram: answered.to_vec(),
             backends: vec!["be1".into(), "be2".into()],
             duplicate_replies: 0,
         }

@@ -20,7 +20,7 @@ pub(crate) struct AlertEventFilter {
     pub(super) names_in_maintenance: BTreeSet<String>,
     /// The backends and nodes whose health changes raise no alert. A backend is listed if it is
     /// expected to go down. A node is listed if no service uses its HTTP proxy.
-    pub(super) names_without_health_alerts: BTreeSet<String>,
+    pub(super) muted_backends_and_nodes: BTreeSet<String>,
 }
 
 impl AlertEventFilter {
@@ -31,7 +31,7 @@ impl AlertEventFilter {
                 scope.names_in_maintenance.insert(node.name.clone());
             }
             if state.listeners.is_empty() {
-                scope.names_without_health_alerts.insert(node.name.clone());
+                scope.muted_backends_and_nodes.insert(node.name.clone());
             }
         }
         for service in &state.services {
@@ -41,7 +41,7 @@ impl AlertEventFilter {
                     scope.names_in_maintenance.insert(name());
                 }
                 if service.config.expected_backends.is_some() || backend.is_withdrawn_from_dns() {
-                    scope.names_without_health_alerts.insert(name());
+                    scope.muted_backends_and_nodes.insert(name());
                 }
             }
         }
@@ -50,7 +50,7 @@ impl AlertEventFilter {
 
     fn should_alert_on(&self, event: &Event) -> bool {
         line::health_change(event).is_none()
-            || !self.names_without_health_alerts.contains(node_or_backend_name(&event.subject))
+            || !self.muted_backends_and_nodes.contains(node_or_backend_name(&event.subject))
     }
 }
 
@@ -58,14 +58,14 @@ impl AlertEventFilter {
 /// index `reported`. The alert describes the latest change. `events` must also include the earlier
 /// events, from which the previous state is reconstructed.
 pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &AlertEventFilter) -> Vec<Alert> {
-    let mut replay = EventReplay::before_first_event(events, scope);
+    let mut replay = EventReplay::initial_replay_state(events, scope);
     let mut changes: BTreeMap<(AlertKind, &str), Vec<(&Event, String)>> = BTreeMap::new();
     for &event in events {
         if let Some((kind, text)) = replay.apply_event(event, reported) {
             changes.entry((kind, event.subject.as_str())).or_default().push((event, text));
         }
     }
-    for down in replay.failures_after_maintenance(reported) {
+    for down in replay.failures_outlasting_maintenance(reported) {
         let change = describe_health_change(down).map(|text| (down, text));
         changes.entry((AlertKind::HealthChange, down.subject.as_str())).or_default().extend(change);
     }
@@ -97,7 +97,7 @@ fn node_or_backend_name(subject: &str) -> &str {
 
 /// Returns whether the event's node or backend was in maintenance before and after the event.
 /// Returns `None` unless the event drains, disables or enables a node or backend.
-fn maintenance_before_and_after(event: &Event) -> Option<(bool, bool)> {
+fn maintenance_state_transition(event: &Event) -> Option<(bool, bool)> {
     match event.data {
         EventData::NodeDrained {} => Some((false, true)),
         EventData::NodeEnabled {} => Some((true, false)),
@@ -122,11 +122,11 @@ struct EventReplay<'e> {
 
 impl<'e> EventReplay<'e> {
     /// Reconstructs which nodes and backends were in maintenance before the first event.
-    fn before_first_event(events: &[&'e Event], scope: &'e AlertEventFilter) -> Self {
+    fn initial_replay_state(events: &[&'e Event], scope: &'e AlertEventFilter) -> Self {
         let in_maintenance = scope.names_in_maintenance.iter().map(String::as_str).collect();
         let mut replay = EventReplay { names_in_maintenance: in_maintenance, ..EventReplay::default() };
         for &event in events.iter().rev() {
-            if let Some((before, _)) = maintenance_before_and_after(event) {
+            if let Some((before, _)) = maintenance_state_transition(event) {
                 replay.set_maintenance(&event.subject, before);
             }
         }
@@ -144,7 +144,7 @@ impl<'e> EventReplay<'e> {
     /// Applies `event` to the replayed state. Returns the event's description if the event is new
     /// and raises an alert.
     fn apply_event(&mut self, event: &'e Event, reported: u64) -> Option<(AlertKind, String)> {
-        if let Some((_, is_active)) = maintenance_before_and_after(event) {
+        if let Some((_, is_active)) = maintenance_state_transition(event) {
             self.set_maintenance(&event.subject, is_active);
             for (subject, (_, ended)) in &mut self.failures_in_maintenance {
                 if node_or_backend_name(subject) == event.subject {
@@ -190,7 +190,7 @@ impl<'e> EventReplay<'e> {
     /// Returns the failure events of backends and proxies that are still down although their
     /// maintenance has ended. Maintenance that ended at or before the Raft log index `reported` is
     /// ignored.
-    fn failures_after_maintenance(&self, reported: u64) -> impl Iterator<Item = &'e Event> {
+    fn failures_outlasting_maintenance(&self, reported: u64) -> impl Iterator<Item = &'e Event> {
         self.failures_in_maintenance
             .values()
             .filter(move |(_, ended)| *ended > Some(reported))

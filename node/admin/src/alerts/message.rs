@@ -101,8 +101,8 @@ impl Message {
 
 fn truncated_text(lines: &[String], mut more: usize, max_chars: usize) -> String {
     /// The number of characters reserved for the final line, which counts the omitted alerts.
-    const OMITTED_COUNT_LINE_CHARS: usize = 80;
-    let mut left = max_chars - OMITTED_COUNT_LINE_CHARS;
+    const TRUNCATION_NOTICE_CHARS: usize = 80;
+    let mut left = max_chars - TRUNCATION_NOTICE_CHARS;
     let mut truncated_text: Vec<String> = Vec::new();
     for line in lines {
         let line = if truncated_text.is_empty() { sanitize_text(line, left - 1) } else { line.clone() };

@@ -188,7 +188,7 @@ pub(crate) struct AlertBatcher {
     warning_cleared_at: BTreeMap<AlertKey, Instant>,
     unreported_outages: BTreeMap<AlertKey, UnreportedOutage>,
     /// The time at which the oldest unsent alert became due.
-    oldest_unsent_due_at: Option<Instant>,
+    oldest_pending_alert_due_at: Option<Instant>,
     last_sent_at: Option<Instant>,
 }
 
@@ -199,7 +199,7 @@ impl AlertBatcher {
             warning_first_seen_at: BTreeMap::new(),
             warning_cleared_at: BTreeMap::new(),
             unreported_outages: BTreeMap::new(),
-            oldest_unsent_due_at: None,
+            oldest_pending_alert_due_at: None,
             last_sent_at: None,
         }
     }
@@ -265,10 +265,11 @@ impl AlertBatcher {
         let index = events.iter().map(|event| event.index).fold(self.reported_alerts.index, u64::max);
         if items.is_empty() {
             self.reported_alerts.index = index;
-            self.oldest_unsent_due_at = None;
+            self.oldest_pending_alert_due_at = None;
             return None;
         }
-        let gathered = now.duration_since(*self.oldest_unsent_due_at.get_or_insert(now)) >= BATCH_DELAY;
+        let gathered =
+            now.duration_since(*self.oldest_pending_alert_due_at.get_or_insert(now)) >= BATCH_DELAY;
         if !gathered || self.last_sent_at.is_some_and(|at| now.duration_since(at) < MIN_MESSAGE_INTERVAL) {
             return None;
         }
@@ -288,7 +289,7 @@ impl AlertBatcher {
     pub(crate) fn mark_sent(&mut self, report: &AlertBatch, now: Instant) {
         self.reported_alerts = report.reported_alerts.clone();
         self.unreported_outages.clear();
-        self.oldest_unsent_due_at = None;
+        self.oldest_pending_alert_due_at = None;
         self.last_sent_at = Some(now);
     }
 }

@@ -10,15 +10,14 @@ use komainu_proto::domain::{Document, Http, Service};
 const MAX_WARNINGS: usize = 20;
 
 /// Returns a warning for each active access control setting that the new configuration removes.
-pub fn removed_protection_warnings(state: &State, document: &Document) -> Vec<FieldWarning> {
+pub fn removed_access_control_warnings(state: &State, document: &Document) -> Vec<FieldWarning> {
     let by_name: BTreeMap<&str, &Service> = document.services.iter().map(|s| (s.name.as_str(), s)).collect();
     let by_route: BTreeMap<_, &Service> =
-        document.services.iter().map(|s| (traffic_matching_settings(s), s)).collect();
+        document.services.iter().map(|s| (service_match_criteria(s), s)).collect();
     let mut found = Vec::new();
-    for old in state.services_with_all_vips().map(|vips| &vips[0].config) {
+    for old in state.vip_entries_by_service().map(|vips| &vips[0].config) {
         // Recognise a renamed service by its VIP, port, protocol, hosts and paths.
-        let Some(new) =
-            by_name.get(old.name.as_str()).or_else(|| by_route.get(&traffic_matching_settings(old)))
+        let Some(new) = by_name.get(old.name.as_str()).or_else(|| by_route.get(&service_match_criteria(old)))
         else {
             continue;
         };
@@ -35,7 +34,7 @@ pub fn removed_protection_warnings(state: &State, document: &Document) -> Vec<Fi
 }
 
 /// Returns the settings that decide which connections and requests a service receives.
-fn traffic_matching_settings(service: &Service) -> impl Ord + '_ {
+fn service_match_criteria(service: &Service) -> impl Ord + '_ {
     let http = service.http.as_ref().filter(|http| !http.hosts.is_empty() || !http.paths.is_empty());
     (service.vip, service.port, service.protocol, http.map(|http| (&http.hosts, &http.paths)))
 }

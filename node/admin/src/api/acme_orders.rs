@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use komainu_cluster::state::{CertificateOrder, Change, CommandOutcome, MAX_ORDER_HOSTS, State};
+use komainu_cluster::state::{CertificateOrder, Change, CommandOutcome, MAX_ACME_ORDER_HOSTS, State};
 use komainu_config::document::normalise_host;
 use komainu_http::acme::account::{self, AcmeAccountRequest};
 use komainu_http::acme::order_schedule;
@@ -52,8 +52,9 @@ pub async fn add_order(
         let order = CertificateOrder { next_ms, ..CertificateOrder::clone(order) };
         return propose(context, Change::OrderProgress { order, issued: None }, who).await;
     }
-    if let Some(reason) =
-        state.certificate_order(&name).and_then(|order| order_schedule::missing_prerequisite(&state, order))
+    if let Some(reason) = state
+        .certificate_order(&name)
+        .and_then(|order| order_schedule::missing_acme_challenge_prerequisite(&state, order))
     {
         let data = ChangeWarning::CertificateOrderWaiting { certificate: name.clone(), reason };
         outcome.warnings.push(FieldWarning::new(format!("certificate \"{name}\""), "not ordered yet", data));
@@ -166,8 +167,8 @@ fn normalize_hosts(hosts: &[String]) -> Result<Vec<String>, Status> {
             all.push(host);
         }
     }
-    if all.len() > MAX_ORDER_HOSTS {
-        let reason = format!("a certificate can have at most {MAX_ORDER_HOSTS} hosts");
+    if all.len() > MAX_ACME_ORDER_HOSTS {
+        let reason = format!("a certificate can have at most {MAX_ACME_ORDER_HOSTS} hosts");
         return reject(&format!("{} hosts", all.len()), &reason, "order several certificates");
     }
     Ok(all)
@@ -212,7 +213,7 @@ mod tests {
             let refused = check(&[host]).unwrap_err();
             assert!(refused.message().contains(word), "{host}: {refused}");
         }
-        let many: Vec<String> = (0..=MAX_ORDER_HOSTS).map(|n| format!("h{n}.example")).collect();
+        let many: Vec<String> = (0..=MAX_ACME_ORDER_HOSTS).map(|n| format!("h{n}.example")).collect();
         assert!(normalize_hosts(&many).unwrap_err().message().contains("several certificates"));
         assert!(normalize_hosts(&many[1..]).is_ok());
     }

@@ -18,11 +18,11 @@ use super::errors;
 const MAX_LISTED_BACKENDS: usize = 5;
 
 /// Returns a warning if other enabled backends share the machine of the given backend.
-pub fn shared_machine_warning(state: &State, service: &str, backend: &str) -> Option<FieldWarning> {
+pub fn shared_backend_host_warning(state: &State, service: &str, backend: &str) -> Option<FieldWarning> {
     let drained = &state.service_named(service)?.backend_named(backend)?.config;
     let address = drained.address;
     let others = state
-        .services_with_all_vips()
+        .vip_entries_by_service()
         .flat_map(|s| s[0].configured_backends().map(move |b| (s[0].config.name.as_str(), b)));
     let others = others.filter(|(of, b)| {
         b.config.all_addresses().iter().any(|at| drained.all_addresses().contains(at))
@@ -55,7 +55,7 @@ pub fn backends_using_machine(status: &StatusResponse, address: IpAddr) -> Vec<S
     machines.flat_map(|machine| machine.needed_by).collect()
 }
 
-fn is_using_machine(backend: &BackendStatus, counters_known: bool) -> bool {
+fn backend_is_in_use(backend: &BackendStatus, counters_known: bool) -> bool {
     match AdminState::from_wire(backend.admin) {
         Ok(AdminState::Disabled) => false,
         Ok(AdminState::Draining) => backend.flows > 0 || !counters_known,
@@ -93,7 +93,7 @@ pub fn group_by_machine(status: &StatusResponse) -> Vec<Machine> {
                 ..Machine::default()
             });
             machine.flows += backend.flows;
-            if is_using_machine(backend, service.counters_known) {
+            if backend_is_in_use(backend, service.counters_known) {
                 machine.needed_by.push(format!("{}/{}", service.name, backend.name));
                 machine.can_be_stopped = false;
             }

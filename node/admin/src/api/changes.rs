@@ -49,8 +49,8 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
     let state = context.replicated_state();
     backend_dns::resolve_names_in_change(&state, &mut change).await.map_err(errors::invalid_config)?;
     let mut extra_warnings = side_effect_warnings(&state, &change);
-    if let Some(document) = resulting_document(&state, &change) {
-        extra_warnings.extend(document_capacity_warning(context, &document));
+    if let Some(document) = config_after_change(&state, &change) {
+        extra_warnings.extend(too_many_backends_warning(context, &document));
         extra_warnings.extend(proxy::ca_validation::crl_issuer_warnings(&document));
         let conflicts = address_in_use::find_conflicts(context, &state, &document).await;
         validate_locally(context, &state, &document, &conflicts).map_err(errors::invalid_config)?;
@@ -216,7 +216,7 @@ async fn dry_run_change(
     warnings.extend(trial);
     warnings
         .extend(no_backend::warnings_for_document(document, &state).into_iter().chain(conflicts.warnings));
-    warnings.extend(document_capacity_warning(context, document));
+    warnings.extend(too_many_backends_warning(context, document));
     warnings.extend(proxy::ca_validation::crl_issuer_warnings(document));
     let outcome =
         CommandOutcome { index: state.index, revision: state.revision, changed: false, diff, warnings };
@@ -225,7 +225,7 @@ async fn dry_run_change(
 
 /// Returns a warning if a configuration has more backends than the eBPF maps can hold (see
 /// [`ebpf_capacity_warning`]).
-fn document_capacity_warning(context: &Context, document: &Document) -> Option<FieldWarning> {
+fn too_many_backends_warning(context: &Context, document: &Document) -> Option<FieldWarning> {
     let forwarded = document.services.iter().filter(|s| !s.mode.is_proxied());
     ebpf_capacity_warning(
         context.data_path.as_ref().map(|lane| lane.kind()),
@@ -381,7 +381,7 @@ fn side_effect_warnings(state: &State, change: &Change) -> Vec<FieldWarning> {
         Change::Rollback { .. } => {
             let previous = state.pending.as_ref().map(|pending| &pending.previous);
             return previous
-                .map(|previous| access_control_warnings::removed_protection_warnings(state, previous))
+                .map(|previous| access_control_warnings::removed_access_control_warnings(state, previous))
                 .unwrap_or_default();
         }
         Change::BackendRemove { service, backend } => {
@@ -391,7 +391,9 @@ fn side_effect_warnings(state: &State, change: &Change) -> Vec<FieldWarning> {
             Cow::Owned(document)
         }
         Change::BackendAdmin { service, backend, admin, .. } if *admin != AdminState::Enabled => {
-            return backend_machines::shared_machine_warning(state, service, backend).into_iter().collect();
+            return backend_machines::shared_backend_host_warning(state, service, backend)
+                .into_iter()
+                .collect();
         }
         _ => return Vec::new(),
     };
@@ -511,7 +513,7 @@ fn local_subnets(lane: &SharedPacketDataPath, document: &Document) -> Option<Vec
 
 /// Returns the configuration that would result from `change`. Returns `None` if the change adds
 /// nothing that needs validation.
-fn resulting_document(state: &State, change: &Change) -> Option<Document> {
+fn config_after_change(state: &State, change: &Change) -> Option<Document> {
     match change {
         Change::Apply { document, .. } => Some(document.clone()),
         Change::Restore { revision } => state.revision(*revision).map(|older| older.document.clone()),

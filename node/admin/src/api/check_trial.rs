@@ -26,7 +26,7 @@ use super::query::query_node;
 
 /// The maximum number of services whose changed health checks are tested before a configuration
 /// change is applied.
-const MAX_TRIAL_CHECKED_SERVICES: usize = 32;
+const MAX_SERVICES_PER_CHECK_TRIAL: usize = 32;
 /// The maximum number of backends per service on which a changed health check is tested before it
 /// is applied.
 const MAX_TRIAL_BACKENDS_PER_SERVICE: usize = 8;
@@ -35,7 +35,7 @@ const MAX_TRIAL_BACKENDS_PER_SERVICE: usize = 8;
 const HEALTH_CHECK_TRIAL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long the remaining health checks of a trial run may continue after the overall result is
 /// known.
-const REMAINING_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
+const TRIAL_CHECK_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether the warnings from the trial run of health checks predict that all backends of a
 /// service would go down.
@@ -62,16 +62,16 @@ pub(super) async fn test_changed_health_checks(
     if changed.is_empty() || state.check_document(document).is_err() {
         return warnings;
     }
-    if changed.len() > MAX_TRIAL_CHECKED_SERVICES {
+    if changed.len() > MAX_SERVICES_PER_CHECK_TRIAL {
         let reason = format!(
-            "the health checks are tested in advance for only the first {MAX_TRIAL_CHECKED_SERVICES} of the {} \
+            "the health checks are tested in advance for only the first {MAX_SERVICES_PER_CHECK_TRIAL} of the {} \
              changed services",
             changed.len()
         );
         warnings.push(checks_not_tested_warning(&reason));
     }
     let mut by_owner: BTreeMap<NodeId, Document> = BTreeMap::new();
-    for (owner, service) in changed.into_iter().take(MAX_TRIAL_CHECKED_SERVICES) {
+    for (owner, service) in changed.into_iter().take(MAX_SERVICES_PER_CHECK_TRIAL) {
         by_owner.entry(owner).or_default().services.push(service);
     }
     let mut queries = JoinSet::new();
@@ -161,7 +161,7 @@ pub(super) fn run_requested_health_checks(
     // aborted connection as an error.
     let finish = move || {
         let _ = runtime
-            .block_on(async { tokio::time::timeout(REMAINING_CHECKS_TIMEOUT, checks.join_all()).await });
+            .block_on(async { tokio::time::timeout(TRIAL_CHECK_CLEANUP_TIMEOUT, checks.join_all()).await });
         runtime.shutdown_background();
     };
     let finishing = std::thread::Builder::new().name("check-trial".to_owned()).spawn(finish);
@@ -173,7 +173,7 @@ pub(super) fn run_requested_health_checks(
 #[derive(Debug, Default)]
 struct HealthCheckTrialProgress {
     /// The number of backends that have not yet failed the trial run of the health check.
-    undecided_backends: usize,
+    backends_not_yet_failed: usize,
     last_failure: Option<String>,
 }
 
@@ -190,10 +190,10 @@ async fn run_checks(
     // Track the trial run for each service and VIP. An entry is removed as soon as one of its
     // backends passes the health check.
     let mut without_pass: BTreeMap<(String, IpAddr), HealthCheckTrialProgress> = BTreeMap::new();
-    for service in services.iter().take(MAX_TRIAL_CHECKED_SERVICES).flat_map(Service::split_by_vip) {
+    for service in services.iter().take(MAX_SERVICES_PER_CHECK_TRIAL).flat_map(Service::split_by_vip) {
         for backend in service.backends.iter().take(MAX_TRIAL_BACKENDS_PER_SERVICE) {
             let key = (service.name.clone(), service.vip);
-            without_pass.entry(key.clone()).or_default().undecided_backends += 1;
+            without_pass.entry(key.clone()).or_default().backends_not_yet_failed += 1;
             let (checker, target) = (checker.clone(), check_target(&service, backend));
             checks.spawn(async move { (key, checker.check_once(&target).await, target) });
         }
@@ -206,7 +206,7 @@ async fn run_checks(
         };
         match (result, without_pass.get_mut(&key)) {
             (Some(result), Some(progress)) if result.outcome == Outcome::Failed => {
-                progress.undecided_backends -= 1;
+                progress.backends_not_yet_failed -= 1;
                 progress.last_failure =
                     Some(format!("{} at {}: {}", target.name, target.address, result.reason));
             }
@@ -217,7 +217,7 @@ async fn run_checks(
     let to_failure =
         |((service, _), progress): ((String, IpAddr), HealthCheckTrialProgress)| CheckTrialFailure {
             service,
-            reason: progress.last_failure.filter(|_| progress.undecided_backends == 0),
+            reason: progress.last_failure.filter(|_| progress.backends_not_yet_failed == 0),
         };
     without_pass.into_iter().map(to_failure).collect()
 }

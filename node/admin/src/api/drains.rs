@@ -8,7 +8,7 @@ use komainu_proto::domain::{AdminState, NodeId};
 /// Returns whether a draining backend appears idle although a proxy may not have applied the drain
 /// yet. `is_idle` tells whether the traffic counters show no connection to a backend. `response_of`
 /// returns a balancer's traffic counters.
-pub(super) fn has_unconfirmed_drain<'a>(
+pub(super) fn is_drain_awaiting_proxies<'a>(
     service: &ServiceState,
     view: &ClusterView,
     is_idle: impl Fn(&BackendState) -> bool,

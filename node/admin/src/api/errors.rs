@@ -59,7 +59,7 @@ fn status_from_problems(mut found: Vec<Problem>, refusal: Rejection) -> Status {
     if let Rejection::Invalid(all) = refusal {
         found.extend(all.into_iter().map(problem_to_wire));
     }
-    error_details::status_with_problems(Code::InvalidArgument, found)
+    error_details::grpc_status_with_error_details(Code::InvalidArgument, found)
 }
 
 /// Returns the status for an invalid configuration.
@@ -69,14 +69,14 @@ pub fn invalid_config(found: Vec<state::ConfigProblem>) -> Status {
 
 /// Returns the status for a message that cannot be converted to a domain type.
 pub fn from_convert_error(error: ConvertError) -> Status {
-    error_details::status_with_problems(Code::InvalidArgument, vec![error.into()])
+    error_details::grpc_status_with_error_details(Code::InvalidArgument, vec![error.into()])
 }
 
 /// Returns the status for an invalid request field.
 pub fn invalid_argument(field: &str, value: impl ToString, reason: &str, action: &str) -> Status {
     let (field, value) = (field.to_owned(), value.to_string());
     let problem = Problem { field, value, reason: reason.to_owned(), action: action.to_owned() };
-    error_details::status_with_problems(Code::InvalidArgument, vec![problem])
+    error_details::grpc_status_with_error_details(Code::InvalidArgument, vec![problem])
 }
 
 /// Checks the name of a certificate or an alert receiver.
@@ -102,7 +102,7 @@ fn problem_to_wire(problem: state::ConfigProblem) -> Problem {
 
 /// Returns the gRPC error for a request that has more than `limit` items. `entries` names the kind
 /// of item in the message, for example "values".
-pub fn too_many_entries(limit: usize, entries: &str) -> Status {
+pub fn request_too_large_error(limit: usize, entries: &str) -> Status {
     let reason = format!("the request is too large: the limit is {limit} {entries}");
     invalid_argument("request", "", &reason, "send a smaller configuration, or use several clusters")
 }

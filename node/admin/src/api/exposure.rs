@@ -77,13 +77,19 @@ pub fn authorize_local_program_exposure(
     let active = state.document();
     let previous = state.pending.as_ref().map(|pending| &pending.previous);
     let added = match change {
-        Change::Apply { document, .. } => first_new_exposure(&active, document),
+        Change::Apply { document, .. } => first_newly_exposed_program(&active, document),
         Change::Restore { revision } => {
-            state.revision(*revision).and_then(|older| first_new_exposure(&active, &older.document))
+            state.revision(*revision).and_then(|older| first_newly_exposed_program(&active, &older.document))
         }
-        Change::Confirm { .. } => previous.and_then(|previous| first_new_exposure(previous, &active)),
-        Change::Rollback { .. } => previous.and_then(|previous| first_new_exposure(&active, previous)),
-        Change::ServiceAdd { service } => service_exposures(service).first().map(|found| found.describe()),
+        Change::Confirm { .. } => {
+            previous.and_then(|previous| first_newly_exposed_program(previous, &active))
+        }
+        Change::Rollback { .. } => {
+            previous.and_then(|previous| first_newly_exposed_program(&active, previous))
+        }
+        Change::ServiceAdd { service } => {
+            loopback_backend_exposures(service).first().map(|found| found.describe())
+        }
         Change::BackendAdd { service, backend } => {
             let loopback = backend.addresses.iter().chain([&backend.address]).find(|at| at.is_loopback());
             loopback.map(|address| {
@@ -109,7 +115,7 @@ pub fn exposes_local_programs(state: &State) -> bool {
 
 /// Finds the first setting in `after` that newly exposes a program on the balancers to clients,
 /// compared with `before`. Returns a description of that setting.
-fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
+fn first_newly_exposed_program(before: &Document, after: &Document) -> Option<String> {
     let known = local_program_exposures(before);
     local_program_exposures(after)
         .into_iter()
@@ -119,7 +125,7 @@ fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
 
 fn local_program_exposures(document: &Document) -> BTreeSet<LocalProgramExposure<'_>> {
     let mut found: BTreeSet<LocalProgramExposure<'_>> =
-        document.services.iter().flat_map(service_exposures).collect();
+        document.services.iter().flat_map(loopback_backend_exposures).collect();
     for group in &document.groups {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         let hash = |tracked: &TrackedCheck| hasher.hash_one((tracked.address, &tracked.check));
@@ -138,7 +144,7 @@ fn local_program_exposures(document: &Document) -> BTreeSet<LocalProgramExposure
     found
 }
 
-fn service_exposures(service: &Service) -> Vec<LocalProgramExposure<'_>> {
+fn loopback_backend_exposures(service: &Service) -> Vec<LocalProgramExposure<'_>> {
     let name = service.name.as_str();
     let mut found = Vec::new();
     for backend in &service.backends {

@@ -34,7 +34,7 @@ pub(super) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
     let state = &view.state;
     let services: Vec<&ServiceState> = match &service {
         Some(name) => data_path_services(state, name)?,
-        None => state.forwarded_services().map(AsRef::as_ref).collect(),
+        None => state.services_for_data_path().map(AsRef::as_ref).collect(),
     };
     let backends: Option<Vec<BackendId>> = match &backend {
         None => None,
@@ -209,7 +209,7 @@ fn backend_name(service: &ServiceState, id: u32) -> Option<String> {
 }
 
 fn service_named<'a>(state: &'a State, name: &str) -> Result<&'a ServiceState, Status> {
-    let known = state.services_with_all_vips().map(|s| s[0].config.name.as_str());
+    let known = state.vip_entries_by_service().map(|s| s[0].config.name.as_str());
     state.service_named(name).map(AsRef::as_ref).ok_or_else(|| errors::not_found("service", name, known))
 }
 

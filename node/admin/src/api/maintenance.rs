@@ -9,7 +9,7 @@ use komainu_proto::domain::Role;
 const NO_STANDBY_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
 /// The codes of warnings that keep their severity while a node is drained. A drain triggers the
 /// hook that runs when a node loses a VIP group, so a failure of that hook still matters.
-const DRAIN_UNRELATED_WARNING_CODES: [&str; 2] = ["hook_failed", "hooks_unavailable"];
+const WARNINGS_UNAFFECTED_BY_DRAIN: [&str; 2] = ["hook_failed", "hooks_unavailable"];
 
 /// The balancers that are under maintenance, which means that they are drained and own no group.
 #[derive(Debug)]
@@ -34,8 +34,8 @@ impl<'v> Maintenance<'v> {
 
     /// Lowers the severity to `info` if maintenance explains the warning. A critical warning is
     /// never lowered.
-    pub(crate) fn downgrade_warning(&self, warning: &mut Warning) {
-        if warning.level() == Severity::Warning && self.explains_warning(warning) {
+    pub(crate) fn lower_warning_severity(&self, warning: &mut Warning) {
+        if warning.level() == Severity::Warning && self.is_cause_of_warning(warning) {
             warning.severity = Severity::Info.to_string();
             warning.text = format!(
                 "{} This is expected while {} is drained.",
@@ -45,8 +45,8 @@ impl<'v> Maintenance<'v> {
         }
     }
 
-    fn explains_warning(&self, warning: &Warning) -> bool {
-        if DRAIN_UNRELATED_WARNING_CODES.contains(&warning.code.as_str()) {
+    fn is_cause_of_warning(&self, warning: &Warning) -> bool {
+        if WARNINGS_UNAFFECTED_BY_DRAIN.contains(&warning.code.as_str()) {
             return false;
         }
         let is_drained = |node: &String| self.drained_balancers.contains(&node.as_str());
@@ -70,7 +70,7 @@ mod tests {
             let nodes = nodes.iter().map(ToString::to_string).collect();
             let mut warning = Warning { nodes, ..condition.to_wire() };
             Maintenance { drained_balancers: vec!["lb2"], undrained_balancer_count: in_service }
-                .downgrade_warning(&mut warning);
+                .lower_warning_severity(&mut warning);
             warning.level()
         };
         let unreachable = |node: &str| Condition::NodeUnreachable { node: node.to_owned() };

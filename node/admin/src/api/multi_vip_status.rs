@@ -64,7 +64,7 @@ pub(super) fn merge_backend_status(first: BackendStatus, further: Vec<BackendSta
 /// gets its own warning.
 pub(super) fn service_warnings(state: &State) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    for vips in state.services_with_all_vips() {
+    for vips in state.vip_entries_by_service() {
         let first = warning_for_vip(&vips[0], String::new());
         if vips[1..].iter().all(|service| warning_for_vip(service, String::new()) == first) {
             warnings.extend(first);
@@ -88,7 +88,7 @@ fn warning_for_vip(state: &Arc<ServiceState>, vip: String) -> Option<Warning> {
         Some(Warning::ServiceOnBackups { service, vip })
     } else {
         let (missing, expected) =
-            (state.missing_backend_count().into(), state.config.expected_backends?.into());
+            (state.expected_backends_shortfall().into(), state.config.expected_backends?.into());
         (missing > 0).then_some(Warning::TooFewBackends { service, vip, missing, expected })
     }
 }

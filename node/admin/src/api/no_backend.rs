@@ -47,7 +47,7 @@ fn is_redirect_only(service: &Service) -> bool {
 /// Returns a warning for each selected service that accepts no new connections.
 pub fn no_backend_warnings(state: &State, is_selected: impl Fn(&ServiceState) -> bool) -> Vec<FieldWarning> {
     let services =
-        state.services_with_all_vips().enumerate().flat_map(|(i, vips)| vips.iter().map(move |s| (i, s)));
+        state.vip_entries_by_service().enumerate().flat_map(|(i, vips)| vips.iter().map(move |s| (i, s)));
     let services = services.filter(|(_, s)| is_selected(s) && !is_redirect_only(&s.config));
     services
         .filter_map(|(i, s)| {

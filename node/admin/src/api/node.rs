@@ -100,7 +100,7 @@ pub async fn show_node(
     let owned = view.state.groups.iter().filter(|g| ownership::effective_owner(g, &view, None) == Some(id));
     shown.owns = owned.map(|g| g.config.name.clone()).collect();
     let seen = view.members.iter().find(|m| m.node.id == id);
-    shown.lacks = seen.map(|seen| takeover_obstacles(&view, seen, &counters)).unwrap_or_default();
+    shown.lacks = seen.map(|seen| reasons_node_cannot_take_over(&view, seen, &counters)).unwrap_or_default();
     Ok(NodeShowResponse { member: Some(member), no_answer, ..shown })
 }
 
@@ -121,7 +121,7 @@ pub fn find_node(view: &ClusterView, name: &str) -> Result<NodeId, Status> {
 }
 
 /// Returns the reasons why a balancer could not take over a group with all its connections.
-fn takeover_obstacles(
+fn reasons_node_cannot_take_over(
     view: &ClusterView,
     member: &MemberView,
     counters: &[(NodeId, CountersAnswer)],

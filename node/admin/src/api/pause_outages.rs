@@ -84,7 +84,7 @@ mod tests {
 
     /// Returns the outages that are detected when the node's state is polled at 1 s, 2 s, 13 s and
     /// 14 s. Only the last poll reports the stall of `stall_s` seconds.
-    fn outages_after_gap(owned_groups: &[&str], stall_s: u64) -> Vec<(u64, u64)> {
+    fn outages_after_polling_gap(owned_groups: &[&str], stall_s: u64) -> Vec<(u64, u64)> {
         let mut detector = PauseDetector::default();
         let polls = [(1, 0), (2, 0), (13, 0), (14, stall_s)].map(|(second, stall_s)| Poll {
             unix_ms: second * 1000,
@@ -98,9 +98,9 @@ mod tests {
 
     #[test]
     fn gap_between_polls_is_an_outage_only_if_the_owner_sent_no_heartbeats() {
-        assert_eq!(outages_after_gap(&["web"], 10), [(3000, 13_000)]);
-        assert_eq!(outages_after_gap(&["web"], 0), []);
-        assert_eq!(outages_after_gap(&["web"], 1), []);
-        assert_eq!(outages_after_gap(&[], 10), []);
+        assert_eq!(outages_after_polling_gap(&["web"], 10), [(3000, 13_000)]);
+        assert_eq!(outages_after_polling_gap(&["web"], 0), []);
+        assert_eq!(outages_after_polling_gap(&["web"], 1), []);
+        assert_eq!(outages_after_polling_gap(&[], 10), []);
     }
 }

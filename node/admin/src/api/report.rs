@@ -31,7 +31,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn build_report(context: &Context, request: ReportRequest) -> Result<ReportResponse, Status> {
     let state = context.replicated_state();
     if let Some(service) = request.service.as_ref().filter(|name| state.service_named(name).is_none()) {
-        let known = state.services_with_all_vips().map(|s| s[0].config.name.as_str());
+        let known = state.vip_entries_by_service().map(|s| s[0].config.name.as_str());
         return Err(errors::not_found("service", service, known));
     }
     let (since_ms, until_ms) = clamp_period(Some(request.since_unix_ms), request.until_unix_ms)?;
@@ -43,7 +43,7 @@ pub async fn build_report(context: &Context, request: ReportRequest) -> Result<R
 }
 
 /// Returns whether a request asks for events that may exist only in the history on disk.
-pub fn needs_history(request: &EventsRequest) -> bool {
+pub fn report_needs_stored_history(request: &EventsRequest) -> bool {
     request.since_unix_ms.is_some() || request.until_unix_ms.is_some() || request.newest.is_some()
 }
 
@@ -135,7 +135,7 @@ async fn collect_history(
     builder.add_history_lines(
         outages::collect_cluster_outages(context).await.into_iter().map(HistoryLine::Outage),
     );
-    builder.finish_node_history();
+    builder.flush_partial_time_slots();
     let view = context.cluster.current_cluster_view();
     let others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);
     let mut others: Vec<_> = others.map(|m| (m.node.role != Role::Balancer, m.node.id)).collect();
@@ -166,7 +166,7 @@ async fn collect_history(
                 at = until_ms;
             }
         }
-        builder.finish_node_history();
+        builder.flush_partial_time_slots();
     }
     builder
 }

@@ -35,7 +35,7 @@ pub(super) struct RestartDetector {
     orphaned_groups: OwnedGroups,
     /// An upper bound on the time at which the previous daemon process stopped, in Unix
     /// milliseconds.
-    stopped_by_ms: u64,
+    latest_possible_stop_time_ms: u64,
     saved_groups: OwnedGroups,
     /// The most recent write of the file that lists this node's VIP groups: its start time and its
     /// background task.
@@ -47,12 +47,12 @@ impl RestartDetector {
     pub(super) async fn load(data_dir: &Path) -> RestartDetector {
         let path = data_dir.join(FILE_NAME);
         let reading = path.clone();
-        let (groups, stopped_by_ms) =
+        let (groups, latest_possible_stop_time_ms) =
             spawn_blocking(move || read_file(&reading)).await.ok().flatten().unwrap_or_default();
         RestartDetector {
             path,
             orphaned_groups: groups.clone(),
-            stopped_by_ms,
+            latest_possible_stop_time_ms,
             saved_groups: groups,
             last_write: None,
         }
@@ -68,11 +68,11 @@ impl RestartDetector {
         self.save_owned_groups(view);
         let state = &view.state;
         let ended =
-            self.orphaned_groups.extract_if(.., |(name, epoch)| !has_epoch_at_most(state, name, *epoch));
+            self.orphaned_groups.extract_if(.., |(name, epoch)| !is_group_epoch_at_most(state, name, *epoch));
         ended
             .filter_map(|(name, epoch)| {
                 let events = state.events.iter().map(|event| &**event);
-                outage_until_next_assignment(events, name, epoch, self.stopped_by_ms)
+                outage_until_next_assignment(events, name, epoch, self.latest_possible_stop_time_ms)
             })
             .collect()
     }
@@ -99,7 +99,7 @@ impl RestartDetector {
     }
 }
 
-fn has_epoch_at_most(state: &State, group: &str, epoch: u64) -> bool {
+fn is_group_epoch_at_most(state: &State, group: &str, epoch: u64) -> bool {
     state.groups.iter().any(|g| g.config.name == group && g.epoch <= epoch)
 }
 

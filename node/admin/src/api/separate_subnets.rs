@@ -67,7 +67,7 @@ pub(super) fn subnets_response(links: &[LinkInfo], routed_fabric: bool) -> Subne
 }
 
 /// Returns the problems that `document` would add to the active configuration.
-pub(super) async fn subnet_problems_added_by(
+pub(super) async fn new_subnet_problems_in_config(
     context: &Context,
     state: &State,
     document: &Document,
@@ -111,7 +111,7 @@ fn subnets_contain<'a>(subnets: impl IntoIterator<Item = &'a Subnet>, address: I
 
 /// Splits the balancers' names into two lists: `has_address` returns true for the first list and
 /// false for the second. A balancer is omitted if the result is `None`.
-fn partition_balancer_names(
+fn balancers_with_and_without_address(
     balancers: &[Balancer],
     has_address: impl Fn(&Balancer) -> Option<bool>,
 ) -> (Vec<&str>, Vec<&str>) {
@@ -128,7 +128,7 @@ fn partition_balancer_names(
 
 /// Returns whether two balancers share a subnet on their service interfaces in the address family
 /// of `vip`.
-fn any_share_a_service_subnet(balancers: &[Balancer], vip: IpAddr) -> bool {
+fn any_balancers_share_service_subnet(balancers: &[Balancer], vip: IpAddr) -> bool {
     balancers.iter().enumerate().any(|(i, balancer)| {
         let mut of_family = balancer.service_subnets.iter().filter(|(own, _)| own.is_ipv4() == vip.is_ipv4());
         of_family.any(|(own, _)| {
@@ -149,8 +149,9 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         let path = format!("group[{i}] \"{}\"", group.name);
         if group.announce == Announce::Arp {
             for (j, &vip) in group.vips.iter().enumerate() {
-                let (inside, outside) =
-                    partition_balancer_names(balancers, |b| subnets_contain(&b.service_subnets, vip));
+                let (inside, outside) = balancers_with_and_without_address(balancers, |b| {
+                    subnets_contain(&b.service_subnets, vip)
+                });
                 let action = "set announce = \"route\", or put the balancers into one subnet";
                 if inside.len() == 1 && outside.len() + 1 == balancer_count {
                     let reason = format!(
@@ -160,7 +161,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
                     reject(format!("{path}.vips[{j}]"), vip, reason, action);
                 } else if outside.len() == balancer_count
                     && !balancers.iter().any(|b| subnets_contain(&b.gateway_subnets, vip) == Some(true))
-                    && !any_share_a_service_subnet(balancers, vip)
+                    && !any_balancers_share_service_subnet(balancers, vip)
                 {
                     let reason = "ARP or neighbour discovery cannot move this VIP between the balancers: no \
                         balancer is in the VIP's subnet, and the balancers share no subnet";
@@ -172,7 +173,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         let has_mode = |mode: Mode| document.services.iter().any(|s| s.group == group.name && s.mode == mode);
         if has_mode(Mode::Nat) || has_mode(Mode::Tunnel) {
             for (j, &address) in group.snat.iter().enumerate() {
-                let (inside, outside) = partition_balancer_names(balancers, |b| {
+                let (inside, outside) = balancers_with_and_without_address(balancers, |b| {
                     subnets_contain(b.service_subnets.iter().chain(&b.gateway_subnets), address)
                 });
                 if !inside.is_empty() && !outside.is_empty() {
@@ -189,8 +190,9 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         }
         if has_mode(Mode::NatTransparent) {
             for (j, &vip) in group.inside_vips.iter().enumerate() {
-                let (inside, outside) =
-                    partition_balancer_names(balancers, |b| subnets_contain(&b.gateway_subnets, vip));
+                let (inside, outside) = balancers_with_and_without_address(balancers, |b| {
+                    subnets_contain(&b.gateway_subnets, vip)
+                });
                 if !inside.is_empty() && !outside.is_empty() {
                     let reason = format!(
                         "mode nat-transparent requires every balancer to be in the subnet of the backends' \
@@ -209,7 +211,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         }
         for (j, backend) in service.backends.iter().enumerate() {
             for &address in backend.all_addresses() {
-                let (_, outside) = partition_balancer_names(balancers, |b| {
+                let (_, outside) = balancers_with_and_without_address(balancers, |b| {
                     subnets_contain(b.service_subnets.iter().chain(&b.gateway_subnets), address)
                 });
                 if !outside.is_empty() {

@@ -675,7 +675,7 @@ impl Admin for AdminService {
         let request = request.into_inner();
         let EventsRequest { follow, after, .. } = request;
         let (mut past, mut from) = (None, after);
-        if report::needs_history(&request) {
+        if report::report_needs_stored_history(&request) {
             // Earlier events come from the event history, and later ones from the replicated state.
             from = self.context.replicated_state().index;
             let mut events = report::events_in_period(&self.context, &request).await?;

@@ -71,10 +71,10 @@ pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProb
 /// is no error if the active configuration or a stored revision is at least as large, because every
 /// revision must remain restorable.
 fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProblem> {
-    let len = service_and_check_bytes(document);
+    let len = services_and_checks_encoded_len(document);
     let is_allowed = len <= MAX_EXPANDED_CONFIG_BYTES
-        || len <= service_and_check_bytes(&state.export_document())
-        || state.history.iter().any(|revision| len <= service_and_check_bytes(&revision.document));
+        || len <= services_and_checks_encoded_len(&state.export_document())
+        || state.history.iter().any(|revision| len <= services_and_checks_encoded_len(&revision.document));
     (!is_allowed).then(|| ConfigProblem {
         path: "service".to_owned(),
         value: format!("{len} bytes"),
@@ -89,7 +89,7 @@ fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProble
 
 /// Returns the size in bytes of all services, counted once for each VIP, and of all tracked checks.
 /// Backends are excluded, because their number has its own limit.
-fn service_and_check_bytes(document: &Document) -> usize {
+fn services_and_checks_encoded_len(document: &Document) -> usize {
     let services = document.services.iter().map(|s| admin::Service { backends: Vec::new(), ..s.into() });
     let checks = document.groups.iter().flat_map(|group| &group.track);
     let checks = checks.map(|tracked| admin::TrackedCheck::from(tracked).encoded_len());

@@ -22,7 +22,7 @@ use komainu_view::{build, health};
 
 use super::certificates;
 use super::context::Context;
-use super::drains::has_unconfirmed_drain;
+use super::drains::is_drain_awaiting_proxies;
 use super::multi_vip_status;
 use super::ownership::{effective_owner, lease_remaining_ms_if_known};
 use super::query::{query_node, saturating_millis};
@@ -108,7 +108,7 @@ pub async fn build_status(context: &Context, local_only: bool) -> StatusResponse
         groups: view.state.groups.iter().map(|g| group_status(g, &view, &owners)).collect(),
         services: view
             .state
-            .services_with_all_vips()
+            .vip_entries_by_service()
             .map(|s| service_status(s, &view, &owners, &latest, &history))
             .collect(),
         drops: named(&counters.drops),
@@ -224,7 +224,7 @@ fn cluster_status(view: &ClusterView) -> ClusterStatus {
                 .filter(|&revision| revision < pending.revision)
                 .max()
                 .unwrap_or(0),
-            left_ms: period_remaining_ms(pending.started_ms, pending.within_ms),
+            left_ms: remaining_duration_ms(pending.started_ms, pending.within_ms),
         }),
         members: member_statuses(view),
     }
@@ -434,7 +434,7 @@ fn service_status(
         };
         multi_vip_status::merge_backend_status(at((service, backend)), further.map(at).collect())
     };
-    let is_drain_unconfirmed = has_unconfirmed_drain(
+    let is_drain_unconfirmed = is_drain_awaiting_proxies(
         service,
         view,
         |backend| of(service, backend.id).is_none_or(|counted| counted.active == 0),
@@ -549,7 +549,8 @@ fn backend_status(
         packets: counters.packets,
         bytes: counters.bytes,
         reason: if service.has_health_check() { reason.clone() } else { "not checked".to_owned() },
-        drain_left_ms: deadline.map(|(started_ms, deadline_ms)| period_remaining_ms(started_ms, deadline_ms)),
+        drain_left_ms: deadline
+            .map(|(started_ms, deadline_ms)| remaining_duration_ms(started_ms, deadline_ms)),
         new_flows: counters.new_flows,
         return_packets: counters.return_packets,
         return_bytes: counters.return_bytes,
@@ -591,6 +592,6 @@ fn http_counters(counters: &BackendCounters) -> HttpCounters {
 /// Returns how many milliseconds remain of a period that began at `started_ms`, according to this
 /// node's wall clock. The result is for display only, because the Raft leader measures the period
 /// with the cluster clock.
-fn period_remaining_ms(started_ms: u64, length_ms: u64) -> u64 {
+fn remaining_duration_ms(started_ms: u64, length_ms: u64) -> u64 {
     (started_ms.saturating_add(length_ms)).saturating_sub(unix_time_ms()).min(length_ms)
 }

@@ -303,7 +303,7 @@ async fn api_changes_the_configuration_and_rejected_requests_have_no_effect() {
         TEST_CONFIG_TOML.replace("group = \"web\"", "group = \"wbe\"").replace("192.0.2.12", "2001:db8::1");
     let status =
         assert_rejected(client.apply(apply_request(&wrong)).await, Code::InvalidArgument, &["service[0]"]);
-    let problems = error_details::problems_from_status(&status);
+    let problems = error_details::error_details_from_grpc_status(&status);
     assert!(problems.iter().any(|p| p.field.ends_with(".group") && !p.action.is_empty()), "{problems:?}");
     assert!(problems.iter().any(|p| p.field.ends_with(".address")), "{problems:?}");
     // The backends of a `dsr` service must be on a segment of this node.

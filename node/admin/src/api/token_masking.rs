@@ -59,7 +59,7 @@ const SENSITIVE_KEYS: [SensitiveKey; 9] = [
     SensitiveKey {
         path: "health.steps",
         values_in_service: |s| &mut s.health.steps,
-        unmasked_prefix_len: unmasked_check_step_len,
+        unmasked_prefix_len: check_step_visible_prefix_len,
     },
     SensitiveKey {
         path: "health.args",
@@ -85,7 +85,7 @@ fn header_name_len(line: &str) -> usize {
 
 /// Returns the length of the unmasked prefix of a send/expect health check step. A `send` step
 /// shows only its keyword, and any other step is shown in full.
-fn unmasked_check_step_len(step: &str) -> usize {
+fn check_step_visible_prefix_len(step: &str) -> usize {
     match step.trim_start().starts_with("send") {
         true => step.find(' ').map_or(0, |at| at + 1),
         false => step.len(),

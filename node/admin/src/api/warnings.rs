@@ -103,7 +103,7 @@ pub fn merge_warnings(
     for warning in &mut merged {
         warning.nodes.sort();
         warning.nodes.dedup();
-        maintenance.downgrade_warning(warning);
+        maintenance.lower_warning_severity(warning);
         prefix_reporting_nodes(view, warning);
     }
     merged.sort_by_key(|warning| Reverse(warning.level()));

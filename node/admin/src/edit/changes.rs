@@ -15,7 +15,7 @@ use super::tables::{
 /// The number of characters after which a value is truncated in a [`ConfigChange`].
 const MAX_VALUE_CHARS: usize = 200;
 /// The maximum number of groups, services and backends that a change summary names.
-const MAX_OBJECTS_NAMED_IN_SUMMARY: usize = 3;
+const MAX_ITEMS_IN_CHANGE_SUMMARY: usize = 3;
 /// The maximum number of keys that a change summary names for each group, service or backend.
 const MAX_SUMMARY_KEYS: usize = 4;
 
@@ -147,11 +147,8 @@ pub fn diff_documents(old: &Document, new: &Document) -> Vec<ConfigChange> {
 /// `changed service shop (health.path); added backend web/be3`.
 pub fn summarize(changes: &[ConfigChange]) -> String {
     let by_object: Vec<&[ConfigChange]> = changes.chunk_by(|a, b| a.object == b.object).collect();
-    let mut parts: Vec<String> = by_object
-        .iter()
-        .take(MAX_OBJECTS_NAMED_IN_SUMMARY)
-        .map(|changes| summarize_object(changes))
-        .collect();
+    let mut parts: Vec<String> =
+        by_object.iter().take(MAX_ITEMS_IN_CHANGE_SUMMARY).map(|changes| summarize_object(changes)).collect();
     if by_object.len() > parts.len() {
         parts.push(format!("and {} more", by_object.len() - parts.len()));
     }

@@ -4,7 +4,7 @@ use komainu_proto::domain::{CheckType, HealthCheck, Http, Service};
 
 /// The maximum number of networks that a description lists from `allow` or `deny`. A longer list is
 /// shown as a count.
-const MAX_NAMED_NETWORKS: usize = 4;
+const MAX_LISTED_ACL_NETWORKS: usize = 4;
 
 /// Describes a health check, such as
 /// `http GET /healthz, expects status 200-399, every 1 s, timeout 500 ms, rise 2, fall 3`.
@@ -75,7 +75,7 @@ pub fn describe_access(service: &Service) -> Option<String> {
     for (verb, networks) in [("allows", &service.allow), ("denies", &service.deny)] {
         match networks.len() {
             0 => {}
-            1..=MAX_NAMED_NETWORKS => {
+            1..=MAX_LISTED_ACL_NETWORKS => {
                 let names: Vec<String> = networks.iter().map(ToString::to_string).collect();
                 parts.push(format!("{verb} {}", names.join(", ")));
             }

@@ -26,15 +26,15 @@ pub fn remove_toml_table(parent: &mut Table, key: &str) -> Option<Table> {
 
 /// Returns the `[[group]]` table of a group.
 pub fn group_table(group: &Group) -> Table {
-    export_single_table(&Document { groups: vec![group.clone()], services: Vec::new() }, "group")
+    export_as_toml_table(&Document { groups: vec![group.clone()], services: Vec::new() }, "group")
 }
 
 /// Returns the `[[service]]` table of a service, including its nested tables.
 pub fn service_table(service: &Service) -> Table {
-    export_single_table(&Document { groups: Vec::new(), services: vec![service.clone()] }, "service")
+    export_as_toml_table(&Document { groups: Vec::new(), services: vec![service.clone()] }, "service")
 }
 
-fn export_single_table(document: &Document, key: &str) -> Table {
+fn export_as_toml_table(document: &Document, key: &str) -> Table {
     remove_toml_table_array(&mut parse_exported_toml(&document::to_toml(document)), key)
         .pop()
         .unwrap_or_default()

@@ -55,7 +55,7 @@ struct PendingInvitation {
     expires_at: Instant,
     /// The name of the node that first used the join code. A node with a different name cannot use
     /// the code afterwards.
-    bound_node_name: Option<String>,
+    first_joining_node_name: Option<String>,
 }
 
 /// A newly created join code.
@@ -113,7 +113,7 @@ impl Invitations {
             (Some(node), _) => (node.role, Some(node.address)),
             (None, Some(member)) => (role, Some(member.node.address)),
             (None, None) => {
-                check_unused_id(id, &view)?;
+                validate_new_node_id(id, &view)?;
                 (role, None)
             }
         };
@@ -135,7 +135,7 @@ impl Invitations {
             joining_node_address: address,
             requested_by: who,
             expires_at: until,
-            bound_node_name: None,
+            first_joining_node_name: None,
         });
         let address = address.map(|address| address.to_string()).unwrap_or_default();
         Ok(CreatedJoinCode {
@@ -180,7 +180,7 @@ impl Invitations {
             Some(address) => address,
             None => joining_node_address(live.code.node_id, request, &view)?,
         };
-        let invited = replace::invited_identity(live.code.node_id, live.role, address);
+        let invited = replace::node_identity_from_join_code(live.code.node_id, live.role, address);
         if !request.replace {
             check_name(live.code.node_id, request, &view)?;
             let node = NodeIdentity { name: request.name.clone(), ..invited };
@@ -204,7 +204,7 @@ impl Invitations {
     fn bind_code_to_node_name(&self, code: &JoinCode, name: &str) -> Result<(), String> {
         let mut all = self.lock_pending_invitations();
         let Some(live) = all.iter_mut().find(|l| l.code == *code) else { return Ok(()) };
-        match live.bound_node_name.get_or_insert_with(|| name.to_owned()) {
+        match live.first_joining_node_name.get_or_insert_with(|| name.to_owned()) {
             used if used == name => Ok(()),
             other => Err(format!(
                 "this join code was used by {other} already; create a new one on the inviting node: komainu node invite {}",
@@ -293,7 +293,7 @@ fn find_joining_node(view: &ClusterView, id: NodeId) -> Option<&NodeIdentity> {
 }
 
 /// Checks that `id` is a valid ID for a new node, and that it did not belong to a removed node.
-fn check_unused_id(id: NodeId, view: &ClusterView) -> Result<(), String> {
+fn validate_new_node_id(id: NodeId, view: &ClusterView) -> Result<(), String> {
     if id.0 == 0 || id.0 > u64::from(u16::MAX) {
         return Err(format!("invalid node ID {}; expected a number from 1 to 65535", id.0));
     }

@@ -142,6 +142,10 @@ pub(super) async fn allow_join(cluster: &ClusterHandle, node: NodeIdentity, who:
 
 /// Builds a node identity from the data of a join code. The node's name is not known yet, so it is
 /// empty.
-pub(super) fn invited_identity(id: NodeId, role: Role, address: std::net::SocketAddr) -> NodeIdentity {
+pub(super) fn node_identity_from_join_code(
+    id: NodeId,
+    role: Role,
+    address: std::net::SocketAddr,
+) -> NodeIdentity {
     NodeIdentity { id, name: String::new(), role, address }
 }

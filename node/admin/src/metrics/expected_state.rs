@@ -4,21 +4,21 @@
 use komainu_cluster::state::ServiceState;
 use komainu_proto::domain::Role;
 
-use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
+use super::family::{MetricDefinition, MetricFamily, add_family, bool_to_metric_value};
 use super::snapshot::MetricsSnapshot;
 
 pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let state = &snapshot.cluster_view.state;
     let balancers =
         snapshot.cluster_view.members.iter().map(|m| &m.node).filter(|node| node.role == Role::Balancer);
-    let drained =
-        balancers.map(|node| (vec![node.name.clone()], bool_value(state.drained.contains(&node.id))));
+    let drained = balancers
+        .map(|node| (vec![node.name.clone()], bool_to_metric_value(state.drained.contains(&node.id))));
     let help = "1 if an operator has drained the balancer.";
     add_family(MetricDefinition::gauge("komainu_member_drained", &["node"], help), drained, into);
 
     let labels = |service: &ServiceState| vec![service.config.name.clone()];
     let with_key =
-        || state.services_with_all_vips().filter_map(|vips| Some((vips, vips[0].config.expected_backends?)));
+        || state.vip_entries_by_service().filter_map(|vips| Some((vips, vips[0].config.expected_backends?)));
     let expected = with_key().map(|(vips, expected)| (labels(&vips[0]), f64::from(expected)));
     let help = "The number of backends that must be up. Absent without expected_backends.";
     add_family(
@@ -27,7 +27,7 @@ pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamil
         into,
     );
     let missing = with_key().map(|(vips, _)| {
-        (labels(&vips[0]), f64::from(vips.iter().map(|s| s.missing_backend_count()).max().unwrap_or(0)))
+        (labels(&vips[0]), f64::from(vips.iter().map(|s| s.expected_backends_shortfall()).max().unwrap_or(0)))
     });
     let help = "The number of additional backends that must come up for the service to reach \
         expected_backends.";
@@ -38,13 +38,13 @@ pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamil
     );
 
     let services =
-        state.services_with_all_vips().map(|vips| &vips[0]).filter(|service| service.is_active_backup());
+        state.vip_entries_by_service().map(|vips| &vips[0]).filter(|service| service.is_active_backup());
     let active = services.flat_map(|service| {
         let active = service.active_backend().map(|backend| backend.id);
         service.configured_backends().map(move |backend| {
             (
                 vec![service.config.name.clone(), backend.config.name.clone()],
-                bool_value(active == Some(backend.id)),
+                bool_to_metric_value(active == Some(backend.id)),
             )
         })
     });

@@ -8,7 +8,7 @@ use komainu_packet::lane::BackendCounters;
 use komainu_proto::domain::{AdminState, BackendId, Health, NodeId, Role};
 use prometheus_client::registry::Unit;
 
-use super::family::{MetricDefinition, MetricFamily, add_family, bool_value, unlabelled_sample};
+use super::family::{MetricDefinition, MetricFamily, add_family, bool_to_metric_value, unlabelled_sample};
 use super::flow_sync;
 use super::snapshot::MetricsSnapshot;
 use crate::api::ownership;
@@ -77,7 +77,7 @@ fn add_node_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     );
     add_family(
         fit,
-        unlabelled_sample(bool_value(s.is_eligible_to_own_vips))
+        unlabelled_sample(bool_to_metric_value(s.is_eligible_to_own_vips))
             .into_iter()
             .filter(|_| node.role == Role::Balancer),
         into,
@@ -93,14 +93,14 @@ fn add_cluster_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     gauge(
         "komainu_raft_has_leader",
         "1 if this node knows a Raft leader.",
-        bool_value(view.leader.is_some()),
+        bool_to_metric_value(view.leader.is_some()),
     );
     gauge(
         "komainu_raft_is_leader",
         "1 if this node is the Raft leader.",
-        bool_value(view.leader == Some(view.node.id)),
+        bool_to_metric_value(view.leader == Some(view.node.id)),
     );
-    gauge("komainu_raft_is_voter", "1 if this node is a voting member.", bool_value(view.is_voter));
+    gauge("komainu_raft_is_voter", "1 if this node is a voting member.", bool_to_metric_value(view.is_voter));
     gauge(
         "komainu_raft_applied_index",
         "Index of the latest Raft log entry that this node has applied.",
@@ -111,12 +111,12 @@ fn add_cluster_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         "komainu_solo",
         "1 if this node is in standalone mode, in which it runs without its \
         peer.",
-        bool_value(view.is_standalone_mode),
+        bool_to_metric_value(view.is_standalone_mode),
     );
     let others = || view.members.iter().filter(|m| m.node.id != view.node.id);
     let alive =
         MetricDefinition::gauge("komainu_member_alive", &["node"], "1 if heartbeats arrive from the node.");
-    add_family(alive, others().map(|m| (vec![m.node.name.clone()], bool_value(m.alive))), into);
+    add_family(alive, others().map(|m| (vec![m.node.name.clone()], bool_to_metric_value(m.alive))), into);
     let since = MetricDefinition::gauge(
         "komainu_member_since_beat",
         &["node"],
@@ -169,7 +169,7 @@ fn add_group_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let groups = state
         .groups
         .iter()
-        .map(|g| (vec![g.config.name.clone()], bool_value(g.config.delivers_to_host_stack())));
+        .map(|g| (vec![g.config.name.clone()], bool_to_metric_value(g.config.delivers_to_host_stack())));
     add_family(local, groups, into);
     let tracked = MetricDefinition::gauge(
         "komainu_tracked_check_up",
@@ -179,7 +179,7 @@ fn add_group_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let checks = s.tracked_checks.iter().filter(|c| c.health != Health::Unknown).filter_map(|c| {
         Some((
             vec![state.group(c.group)?.config.name.clone(), c.name.clone()],
-            bool_value(c.health == Health::Up),
+            bool_to_metric_value(c.health == Health::Up),
         ))
     });
     add_family(tracked, checks, into);
@@ -208,7 +208,9 @@ fn add_group_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     );
     add_family(
         here,
-        s.vip_move_progress.iter().map(|m| (vec![m.owned_group.name.clone()], bool_value(m.is_confirmed))),
+        s.vip_move_progress
+            .iter()
+            .map(|m| (vec![m.owned_group.name.clone()], bool_to_metric_value(m.is_confirmed))),
         into,
     );
 }
@@ -248,7 +250,7 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         BACKEND_METRIC_LABELS,
         "1 if the cluster considers the backend healthy.",
     );
-    add_family(up, each(f64::min, &|s, b| bool_value(s.health(b) == Health::Up)), into);
+    add_family(up, each(f64::min, &|s, b| bool_to_metric_value(s.health(b) == Health::Up)), into);
     let weight = MetricDefinition::gauge(
         "komainu_backend_weight",
         BACKEND_METRIC_LABELS,
@@ -266,7 +268,8 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         "1 if new flows go to backup backends because no regular backend is available.",
     );
     let with_backups = services.iter().filter(|s| s.configured_backends().any(|b| b.config.backup));
-    let states = with_backups.map(|s| (vec![s.config.name.clone()], bool_value(s.is_using_backups())));
+    let states =
+        with_backups.map(|s| (vec![s.config.name.clone()], bool_to_metric_value(s.is_using_backups())));
     add_family(on_backups, merge_by_labels(states, f64::max), into);
     let answered = MetricDefinition::gauge(
         "komainu_service_answered",
@@ -274,10 +277,9 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         "1 if the end-to-end probe of the VIP succeeds, and 0 if it fails although backends are up. Only the probing balancer reports it.",
     );
     let names: HashMap<_, _> = services.iter().map(|s| (s.id, &s.config.name)).collect();
-    let known = s
-        .vip_probe_results
-        .iter()
-        .filter_map(|a| Some((vec![(*names.get(&a.service)?).clone()], bool_value(a.is_responding?))));
+    let known = s.vip_probe_results.iter().filter_map(|a| {
+        Some((vec![(*names.get(&a.service)?).clone()], bool_to_metric_value(a.is_responding?)))
+    });
     add_family(answered, merge_by_labels(known, f64::min), into);
     let admin = MetricDefinition::gauge(
         "komainu_backend_admin",
@@ -287,12 +289,12 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let living = s
         .cluster_view
         .state
-        .services_with_all_vips()
+        .vip_entries_by_service()
         .flat_map(|s| s[0].configured_backends().map(move |b| (&s[0], b)));
     let states = living.flat_map(|(s, b)| {
         AdminState::ALL.iter().map(move |state| {
             let labels = vec![s.config.name.clone(), b.config.name.clone(), state.to_string()];
-            (labels, bool_value(b.admin == *state))
+            (labels, bool_to_metric_value(b.admin == *state))
         })
     });
     add_family(admin, states, into);
@@ -350,8 +352,9 @@ fn add_data_path_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         "1 if the data path interface exists, is up and has a carrier.",
     );
     let states = d.iter().flat_map(|d| Port::ALL.into_iter().zip(&d.interfaces));
-    let states = states
-        .map(|(port, link)| (vec![link.name.clone(), port.network_name().to_owned()], bool_value(link.up)));
+    let states = states.map(|(port, link)| {
+        (vec![link.name.clone(), port.network_name().to_owned()], bool_to_metric_value(link.up))
+    });
     add_family(links, states, into);
     let events = MetricDefinition::counter(
         "komainu_lane_events",
@@ -373,7 +376,7 @@ fn add_data_path_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         &[],
         "1 if the data path rejected the latest forwarding tables and uses older ones.",
     );
-    add_family(refused, optional(d.map(|d| bool_value(d.forwarding_tables_rejected))), into);
+    add_family(refused, optional(d.map(|d| bool_to_metric_value(d.forwarding_tables_rejected))), into);
 }
 
 fn add_health_check_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
@@ -409,6 +412,6 @@ fn add_health_check_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         &["service", "backend"],
         "1 if this node's own checks find the backend healthy. komainu_backend_up is the health state that the cluster agreed on.",
     );
-    let verdicts = checked.iter().map(|(l, c)| (l.clone(), bool_value(c.health == Health::Up)));
+    let verdicts = checked.iter().map(|(l, c)| (l.clone(), bool_to_metric_value(c.health == Health::Up)));
     add_family(seen, merge_by_labels(verdicts, f64::min), into);
 }

@@ -126,6 +126,6 @@ pub(super) fn unlabelled_sample(value: f64) -> [(Vec<String>, f64); 1] {
     [(Vec::new(), value)]
 }
 
-pub(super) fn bool_value(b: bool) -> f64 {
+pub(super) fn bool_to_metric_value(b: bool) -> f64 {
     f64::from(u8::from(b))
 }

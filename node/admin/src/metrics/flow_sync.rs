@@ -6,7 +6,7 @@ use komainu_cluster::flowsync::PeerStatus;
 use komainu_cluster::shell::MemberView;
 use komainu_runtime::flow_sync::FlowSync;
 
-use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
+use super::family::{MetricDefinition, MetricFamily, add_family, bool_to_metric_value};
 
 /// A snapshot of the flow synchronisation counters.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +69,7 @@ pub(super) fn add_metrics(
         "1 if the peer balancer has caught up with the flows of the VIP groups that this node owns. The \
          newest updates may still be in transit. The value is 0 if this node owns no group.",
     );
-    add_family(caught_up, peers(|p| Some(bool_value(p.caught_up))), into);
+    add_family(caught_up, peers(|p| Some(bool_to_metric_value(p.caught_up))), into);
     let lag = MetricDefinition::gauge(
         "komainu_flow_sync_lag_flows",
         node,

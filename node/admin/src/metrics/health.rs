@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use komainu_view::health::HealthState;
 use prometheus_client::registry::Unit;
 
-use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
+use super::family::{MetricDefinition, MetricFamily, add_family, bool_to_metric_value};
 use super::snapshot::MetricsSnapshot;
 use crate::api::warnings::{merge_warnings, overall_health};
 
@@ -13,8 +13,9 @@ pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamil
     let state = &snapshot.cluster_view.state;
     let warnings = merge_warnings(&snapshot.cluster_view, &snapshot.warnings, &snapshot.peer_warnings);
     let health = overall_health(&snapshot.cluster_view, &warnings);
-    let states =
-        HealthState::ALL.iter().map(|s| (vec![s.to_string()], bool_value(s.as_str() == health.state)));
+    let states = HealthState::ALL
+        .iter()
+        .map(|s| (vec![s.to_string()], bool_to_metric_value(s.as_str() == health.state)));
     let help = "Overall cluster health as seen by this node. The series for the current state is 1, and the \
         others are 0.";
     add_family(MetricDefinition::gauge("komainu_health", &["state"], help), states, into);

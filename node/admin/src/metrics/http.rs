@@ -4,7 +4,7 @@ use komainu_http::proxy::PROXY_PSEUDO_BACKEND_ID;
 use komainu_proto::domain::{BackendId, Health, Mode, ServiceId};
 use prometheus_client::registry::Unit;
 
-use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
+use super::family::{MetricDefinition, MetricFamily, add_family, bool_to_metric_value};
 use super::snapshot::MetricsSnapshot;
 
 pub(super) fn add_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
@@ -17,7 +17,7 @@ pub(super) fn add_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let listener = state.listeners.first().into_iter().flat_map(|l| l.configured_backends());
     add_family(
         serves,
-        listener.map(|b| (vec![b.config.name.clone()], bool_value(b.health == Health::Up))),
+        listener.map(|b| (vec![b.config.name.clone()], bool_to_metric_value(b.health == Health::Up))),
         into,
     );
     add_backend_metrics(s, into);
@@ -38,7 +38,7 @@ pub(super) fn add_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let all = state.certificates.iter().filter(|c| !c.stands_in);
     add_family(
         near,
-        all.map(|c| (vec![c.name.clone()], bool_value(s.expiring_certificates.contains(&c.name)))),
+        all.map(|c| (vec![c.name.clone()], bool_to_metric_value(s.expiring_certificates.contains(&c.name)))),
         into,
     );
     let issuer = MetricDefinition::gauge(

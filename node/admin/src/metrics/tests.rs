@@ -101,12 +101,14 @@ fn test_cluster_state() -> State {
     state
 }
 
-fn port_guard() -> ListenerConnectionFilter {
-    ListenerConnectionFilter::new(tokio::sync::watch::channel(Arc::new(full_snapshot().cluster_view)).1)
+fn test_listener_connection_filter() -> ListenerConnectionFilter {
+    ListenerConnectionFilter::new(
+        tokio::sync::watch::channel(Arc::new(snapshot_with_all_metrics().cluster_view)).1,
+    )
 }
 
 /// Returns a snapshot in which every metric has a value.
-fn full_snapshot() -> MetricsSnapshot {
+fn snapshot_with_all_metrics() -> MetricsSnapshot {
     let state = test_cluster_state();
     let (group, service) = (state.groups[0].id, &state.services[0]);
     let backend = service.backends[0].id;
@@ -255,7 +257,7 @@ fn full_snapshot() -> MetricsSnapshot {
 
 #[test]
 fn snapshot_values_are_exported_with_the_right_metric_names_and_labels() {
-    let page = encode(full_snapshot(), ExpositionFormat::OpenMetrics).unwrap();
+    let page = encode(snapshot_with_all_metrics(), ExpositionFormat::OpenMetrics).unwrap();
     for line in [
         r#"komainu_backend_packets_total{service="web",backend="be1"} 5"#,
         r#"komainu_backend_bytes_total{service="web",backend="be1"} 500"#,
@@ -287,8 +289,11 @@ fn snapshot_values_are_exported_with_the_right_metric_names_and_labels() {
 
 #[test]
 fn witness_exports_no_data_path_metrics() {
-    let page = encode(MetricsSnapshot { data_path: None, ..full_snapshot() }, ExpositionFormat::OpenMetrics)
-        .unwrap();
+    let page = encode(
+        MetricsSnapshot { data_path: None, ..snapshot_with_all_metrics() },
+        ExpositionFormat::OpenMetrics,
+    )
+    .unwrap();
     for name in ["komainu_drops", "komainu_backend_packets", "komainu_flows", "komainu_installed_index"] {
         assert!(!page.contains(name), "{name}");
     }
@@ -297,7 +302,7 @@ fn witness_exports_no_data_path_metrics() {
 
 #[test]
 fn documented_metrics_match_the_exported_metrics() {
-    let exported: BTreeMap<String, BTreeSet<String>> = families::all_metrics(&full_snapshot())
+    let exported: BTreeMap<String, BTreeSet<String>> = families::all_metrics(&snapshot_with_all_metrics())
         .iter()
         .map(|f| (f.definition.full_name(), f.definition.labels.iter().map(|l| (*l).to_owned()).collect()))
         .collect();
@@ -315,7 +320,7 @@ fn documented_metrics_match_the_exported_metrics() {
         .collect();
     assert_eq!(exported, documented, "exporter (left) and docs/metrics.md (right) differ");
     // Every documented metric must also have a sample in the full snapshot.
-    let text = encode(full_snapshot(), ExpositionFormat::OpenMetrics).unwrap();
+    let text = encode(snapshot_with_all_metrics(), ExpositionFormat::OpenMetrics).unwrap();
     for name in exported.keys() {
         assert!(text.lines().any(|l| l.starts_with(name.as_str())), "{name} has no value");
     }
@@ -325,7 +330,7 @@ struct FakeMetricsSource(Mutex<Vec<String>>);
 
 impl MetricsSource for FakeMetricsSource {
     fn snapshot(&self) -> MetricsSnapshot {
-        full_snapshot()
+        snapshot_with_all_metrics()
     }
 
     fn not_ready_reasons(&self) -> Vec<String> {
@@ -333,7 +338,7 @@ impl MetricsSource for FakeMetricsSource {
     }
 
     fn view(&self) -> ClusterView {
-        full_snapshot().cluster_view
+        snapshot_with_all_metrics().cluster_view
     }
 }
 
@@ -342,7 +347,7 @@ struct FakeLeaseSource(u64, Duration);
 
 impl MetricsSource for FakeLeaseSource {
     fn snapshot(&self) -> MetricsSnapshot {
-        full_snapshot()
+        snapshot_with_all_metrics()
     }
 
     fn not_ready_reasons(&self) -> Vec<String> {
@@ -350,7 +355,7 @@ impl MetricsSource for FakeLeaseSource {
     }
 
     fn view(&self) -> ClusterView {
-        let mut view = full_snapshot().cluster_view;
+        let mut view = snapshot_with_all_metrics().cluster_view;
         view.leases[0] = LeaseView { node: NodeId(self.0), time_left: self.1, ..view.leases[0] };
         // Turn off `all_active`. In an active/active group, every forwarding balancer responds with
         // 200, whether or not it holds the lease.
@@ -376,7 +381,7 @@ async fn owner_endpoint_returns_200_only_on_the_owner_with_a_valid_lease() {
         tokio::spawn(serve(
             listener,
             Arc::new(FakeLeaseSource(node, Duration::from_millis(left_ms))),
-            port_guard(),
+            test_listener_connection_filter(),
         ));
         let page = get_page(address, path).await;
         assert!(page.starts_with(&format!("HTTP/1.1 {answer}")), "{node} {left_ms} {path}: {page}");
@@ -395,8 +400,10 @@ fn every_metric_of_the_alert_rules_and_the_dashboard_exists() {
     let rules =
         include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/komainu.rules.yml"));
     let dashboard = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/grafana/komainu.json"));
-    let exported: BTreeSet<String> =
-        families::all_metrics(&full_snapshot()).iter().map(|f| f.definition.full_name()).collect();
+    let exported: BTreeSet<String> = families::all_metrics(&snapshot_with_all_metrics())
+        .iter()
+        .map(|f| f.definition.full_name())
+        .collect();
     for text in [rules, dashboard] {
         let named = metric_names_in_rules(text);
         assert!(named.len() >= 8, "{named:?}");
@@ -429,7 +436,7 @@ fn every_label_of_the_alert_rules_and_the_dashboard_exists() {
     let rules =
         include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/komainu.rules.yml"));
     let dashboard = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/grafana/komainu.json"));
-    let families = families::all_metrics(&full_snapshot());
+    let families = families::all_metrics(&snapshot_with_all_metrics());
     let dashboard: serde_json::Value = serde_json::from_str(dashboard).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
     let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
@@ -506,7 +513,7 @@ fn grafana_dashboard_is_well_formed() {
 
 #[test]
 fn witness_exports_no_eligibility_metric() {
-    let mut witness = full_snapshot();
+    let mut witness = snapshot_with_all_metrics();
     let fit = |s: &MetricsSnapshot| {
         encode(s.clone(), ExpositionFormat::PrometheusText).unwrap().contains("komainu_node_fit")
     };
@@ -517,7 +524,7 @@ fn witness_exports_no_eligibility_metric() {
 
 #[test]
 fn samples_with_the_same_labels_are_summed_into_one_series() {
-    let mut snapshot = full_snapshot();
+    let mut snapshot = snapshot_with_all_metrics();
     let drops = &mut snapshot.data_path.as_mut().unwrap().counters.drops;
     drops.push(("no_service", 5));
     for form in [ExpositionFormat::PrometheusText, ExpositionFormat::OpenMetrics] {
@@ -530,11 +537,11 @@ fn samples_with_the_same_labels_are_summed_into_one_series() {
 #[test]
 fn prometheus_text_and_openmetrics_have_the_same_series() {
     let series = |form| -> Vec<String> {
-        let page = encode(full_snapshot(), form).unwrap();
+        let page = encode(snapshot_with_all_metrics(), form).unwrap();
         page.lines().filter(|l| !l.starts_with('#')).map(str::to_owned).collect()
     };
     assert_eq!(series(ExpositionFormat::PrometheusText), series(ExpositionFormat::OpenMetrics));
-    let plain = encode(full_snapshot(), ExpositionFormat::PrometheusText).unwrap();
+    let plain = encode(snapshot_with_all_metrics(), ExpositionFormat::PrometheusText).unwrap();
     assert!(plain.contains("# TYPE komainu_drops_total counter\n"), "{plain}");
     assert!(
         plain.lines().all(|l| !l.starts_with('#') || l.starts_with("# HELP ") || l.starts_with("# TYPE "))
@@ -561,7 +568,7 @@ async fn metrics_health_and_readiness_endpoints_respond() {
     let source = Arc::new(FakeMetricsSource(Mutex::new(vec![])));
     let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve(listener, source.clone(), port_guard()));
+    tokio::spawn(serve(listener, source.clone(), test_listener_connection_filter()));
     let metrics = get_page(address, "/metrics").await;
     assert!(
         metrics.starts_with("HTTP/1.1 200 ")

@@ -44,13 +44,13 @@ impl DailyFiles {
         for same in lines.chunk_by(|a, b| day(a) == day(b)) {
             let day = day(&same[0]);
             if kept.contains(&day) {
-                self.append_to_day(day, &same.iter().map(HistoryLine::to_text).collect::<String>())?;
+                self.append_to_daily_file(day, &same.iter().map(HistoryLine::to_text).collect::<String>())?;
             }
         }
         Ok(())
     }
 
-    fn append_to_day(&self, day: u64, text: &str) -> io::Result<()> {
+    fn append_to_daily_file(&self, day: u64, text: &str) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
         let mut file = OpenOptions::new().append(true).create(true).open(self.path_for_day(day))?;
         let len = file.metadata()?.len();

@@ -70,7 +70,7 @@ impl HistoryStore {
         let (directory, shared) = (data_dir.join(DIRECTORY_NAME), recent.clone());
         let run = move || {
             lower_thread_priority();
-            serve_requests(&DailyFiles::new(directory), &waiting, &shared);
+            run_history_file_thread(&DailyFiles::new(directory), &waiting, &shared);
         };
         std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(run)?;
         let (counting, reading) = Default::default();
@@ -168,7 +168,7 @@ fn lock_recent_history(recent: &Mutex<RecentHistory>) -> MutexGuard<'_, RecentHi
     recent.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn serve_requests(
+fn run_history_file_thread(
     files: &DailyFiles,
     requests: &Receiver<HistoryThreadRequest>,
     recent: &Mutex<RecentHistory>,

@@ -134,12 +134,14 @@ pub(super) fn unreachable_periods(outages: &[Outage], service: &Service) -> Vec<
 /// be replicated without a quorum.
 pub fn insert_ownerless_periods(owners: &mut Vec<Ownership>, outages: &[Outage]) {
     for outage in outages.iter().filter(|outage| outage.leader_lost_at.is_some()) {
-        *owners =
-            std::mem::take(owners).into_iter().flat_map(|period| split_period(period, outage)).collect();
+        *owners = std::mem::take(owners)
+            .into_iter()
+            .flat_map(|period| split_ownership_at_outage(period, outage))
+            .collect();
     }
 }
 
-fn split_period(period: Ownership, outage: &Outage) -> Vec<Ownership> {
+fn split_ownership_at_outage(period: Ownership, outage: &Outage) -> Vec<Ownership> {
     const ONGOING_OUTAGE_END_MS: u64 = u64::MAX;
     let end = period.until_unix_ms.unwrap_or(ONGOING_OUTAGE_END_MS);
     let (from, until) =
@@ -165,7 +167,7 @@ fn split_period(period: Ownership, outage: &Outage) -> Vec<Ownership> {
 
 /// Inserts an event for each lease that expired without a quorum into `events`, which is sorted by
 /// log index.
-pub fn insert_lease_events(events: &mut Vec<Event>, outages: &[Outage]) {
+pub fn insert_lease_expiry_events(events: &mut Vec<Event>, outages: &[Outage]) {
     for outage in outages {
         let Some(index) = outage.leader_lost_at else { continue };
         let data = EventData::LeaseExpired { seconds: outage.duration_ms() / 1000 };

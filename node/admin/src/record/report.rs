@@ -36,13 +36,13 @@ pub struct ReportBuilder {
     /// The outages as each node observed them.
     observed_outages: Vec<Outage>,
     /// The start times of the time slots that are already included in the totals.
-    counted_time_slot_starts: BTreeSet<u64>,
+    time_slots_already_in_totals: BTreeSet<u64>,
     /// The five-minute time slots for which a node sampled the traffic counters less than half of
     /// the time. They are used only if no other node has more complete data.
     undersampled_time_slots: BTreeMap<u64, TimeSlot>,
     /// The partial five-minute traffic records from the node whose history is being read. A daemon
     /// restart splits a record into parts, which are merged here.
-    unmerged_time_slots: BTreeMap<u64, TimeSlot>,
+    current_node_partial_time_slots: BTreeMap<u64, TimeSlot>,
     unreachable_ms_by_node: BTreeMap<String, u64>,
     no_backend_drops: u64,
     traffic_by_service: BTreeMap<String, TrafficTotals>,
@@ -79,9 +79,9 @@ impl ReportBuilder {
                 HistoryLine::Slot(slot) if slot.sampled_ms * 10 >= TIME_SLOT_DURATION_MS * 9 => {
                     self.add_time_slot(slot)
                 }
-                HistoryLine::Slot(slot) => match self.unmerged_time_slots.get_mut(&slot.at_ms) {
+                HistoryLine::Slot(slot) => match self.current_node_partial_time_slots.get_mut(&slot.at_ms) {
                     Some(known) => known.merge(slot),
-                    None => _ = self.unmerged_time_slots.insert(slot.at_ms, slot),
+                    None => _ = self.current_node_partial_time_slots.insert(slot.at_ms, slot),
                 },
             }
         }
@@ -91,8 +91,8 @@ impl ReportBuilder {
 
     /// Adds the incomplete time slots of one node's history to the totals. Call this after adding
     /// that node's last history line.
-    pub fn finish_node_history(&mut self) {
-        for slot in std::mem::take(&mut self.unmerged_time_slots).into_values() {
+    pub fn flush_partial_time_slots(&mut self) {
+        for slot in std::mem::take(&mut self.current_node_partial_time_slots).into_values() {
             self.add_time_slot(slot);
         }
     }
@@ -104,7 +104,7 @@ impl ReportBuilder {
             }
             return;
         }
-        if slot.at_ms >= self.period_end_ms || self.counted_time_slot_starts.contains(&slot.at_ms) {
+        if slot.at_ms >= self.period_end_ms || self.time_slots_already_in_totals.contains(&slot.at_ms) {
             return;
         }
         if slot.sampled_ms * 2 >= TIME_SLOT_DURATION_MS {
@@ -119,7 +119,7 @@ impl ReportBuilder {
     }
 
     fn add_time_slot_to_totals(&mut self, slot: TimeSlot) {
-        self.counted_time_slot_starts.insert(slot.at_ms);
+        self.time_slots_already_in_totals.insert(slot.at_ms);
         self.no_backend_drops += slot.no_backend_drops;
         for (node, ms) in slot.unreachable_ms_by_node {
             *self.unreachable_ms_by_node.entry(node).or_default() += ms;
@@ -144,7 +144,7 @@ impl ReportBuilder {
         let slots =
             self.period_start_ms / TIME_SLOT_DURATION_MS..self.period_end_ms.div_ceil(TIME_SLOT_DURATION_MS);
         let is_known = |at: u64| {
-            self.counted_time_slot_starts.contains(&at)
+            self.time_slots_already_in_totals.contains(&at)
                 || (at + TIME_SLOT_DURATION_MS > self.period_end_ms
                     && self.undersampled_time_slots.contains_key(&at))
         };
@@ -161,7 +161,7 @@ impl ReportBuilder {
     pub fn into_events(mut self, state: &State) -> Vec<Event> {
         let client_outages = self.client_outages(state);
         self.events.sort_by_key(|event| event.index);
-        outages::insert_lease_events(&mut self.events, &client_outages);
+        outages::insert_lease_expiry_events(&mut self.events, &client_outages);
         let requested = self.period_start_ms..self.period_end_ms;
         self.events.retain(|event| requested.contains(&event.wall_ms));
         self.events
@@ -181,7 +181,7 @@ impl ReportBuilder {
     /// Builds the report. `state` is the current cluster state.
     pub fn build(mut self, state: &State) -> ReportResponse {
         for (_, slot) in std::mem::take(&mut self.undersampled_time_slots) {
-            if !self.counted_time_slot_starts.contains(&slot.at_ms) {
+            if !self.time_slots_already_in_totals.contains(&slot.at_ms) {
                 self.add_time_slot_to_totals(slot);
             }
         }
@@ -324,7 +324,7 @@ impl ReportBuilder {
                     *end = end
                         .iter()
                         .copied()
-                        .chain(first_absent_from_config_at(state, *from, needs_proxy))
+                        .chain(time_of_removal_from_config(state, *from, needs_proxy))
                         .min();
                 }
             } else if let Some((from, end @ None)) = outages.start_and_end_times.last_mut() {
@@ -387,7 +387,7 @@ impl ReportBuilder {
         for (name, periods) in known.iter_mut().filter(|(name, _)| state.group_named(name).is_none()) {
             if let Some(last) = periods.last_mut() {
                 let has_group = |document: &Document| document.groups.iter().any(|group| group.name == *name);
-                last.until_unix_ms = first_absent_from_config_at(state, last.from_unix_ms, has_group);
+                last.until_unix_ms = time_of_removal_from_config(state, last.from_unix_ms, has_group);
             }
         }
         for group in &state.groups {
@@ -425,12 +425,12 @@ fn backend_removed_at(state: &State, server: &str, from_ms: u64) -> Option<u64> 
     let has = |document: &Document| {
         document.services.iter().any(|s| s.name == service && s.backends.iter().any(|b| b.name == backend))
     };
-    first_absent_from_config_at(state, from_ms, has)
+    time_of_removal_from_config(state, from_ms, has)
 }
 
 /// Returns the earliest time, at or after `from_ms`, at which the predicate `has` was false for the
 /// active configuration.
-fn first_absent_from_config_at(state: &State, from_ms: u64, has: impl Fn(&Document) -> bool) -> Option<u64> {
+fn time_of_removal_from_config(state: &State, from_ms: u64, has: impl Fn(&Document) -> bool) -> Option<u64> {
     let earlier = state.history.iter().filter(|revision| revision.wall_ms <= from_ms).count();
     let mut from_then_on = state.history.iter().skip(earlier.saturating_sub(1));
     from_then_on.find(|revision| !has(&revision.document)).map(|revision| revision.wall_ms.max(from_ms))
@@ -512,7 +512,7 @@ mod tests {
         builder.add_history_lines(own.clone());
         // The node restarted and recorded a second part of the same time slot.
         builder.add_history_lines([test_time_slot_line(3, 1000, 5)]);
-        builder.finish_node_history();
+        builder.flush_partial_time_slots();
         assert_eq!(
             builder.undersampled_time_slots.values().map(|slot| slot.sampled_ms).collect::<Vec<_>>(),
             [2000]
@@ -525,7 +525,7 @@ mod tests {
         builder.add_history_lines(
             own.into_iter().chain((2..11).map(|at| test_time_slot_line(at, TIME_SLOT_DURATION_MS, 2))),
         );
-        builder.finish_node_history();
+        builder.flush_partial_time_slots();
         let report = builder.build(&State::default());
         let outages: Vec<_> = report
             .outages

@@ -16,7 +16,7 @@ const MAX_VIP_PROBE_BYTES: u64 = 400;
 /// The balancers' own probe connections to a VIP are subtracted from the traffic totals. If the
 /// VIP's owner has not counted some probes yet, at most this many are subtracted from the next
 /// sample instead.
-const MAX_CARRIED_OVER_VIP_PROBES: u64 = 3;
+const MAX_PENDING_PROBE_SUBTRACTIONS: u64 = 3;
 
 /// The counters of one backend: new connections, bytes and 5xx responses.
 type TrafficCounts = [u64; 3];
@@ -34,7 +34,7 @@ pub(crate) struct TrafficAccumulator {
     previous_probe_counts: HashMap<NodeId, HashMap<u32, u64>>,
     /// The number of VIP probes that have not appeared in an owner's connection counters yet, by
     /// service name.
-    uncounted_vip_probes: HashMap<String, u64>,
+    probe_connections_to_subtract: HashMap<String, u64>,
 }
 
 impl TrafficAccumulator {
@@ -64,7 +64,7 @@ impl TrafficAccumulator {
             self.count_probes(*node, answer, &names);
             self.add_counter_deltas(*node, answer, &names);
         }
-        self.subtract_probes();
+        self.subtract_probe_traffic();
         let unanswered = answers.iter().flat_map(|(_, answer)| &answer.answers);
         let unanswered = unanswered.filter(|answer| answer.answered == Some(false));
         let unanswered: BTreeSet<&str> =
@@ -89,15 +89,15 @@ impl TrafficAccumulator {
         for (service, made) in answer.probes.iter().filter(|_| !is_first_sample) {
             let new = made.checked_sub(before.get(service).copied().unwrap_or(0)).unwrap_or(*made);
             if let Some(name) = names.get(service).filter(|_| new > 0) {
-                *self.uncounted_vip_probes.entry((*name).to_owned()).or_default() += new;
+                *self.probe_connections_to_subtract.entry((*name).to_owned()).or_default() += new;
             }
         }
     }
 
     /// Subtracts the balancers' own probe connections, which are not client traffic.
-    fn subtract_probes(&mut self) {
+    fn subtract_probe_traffic(&mut self) {
         let services = &mut self.current_time_slot.services;
-        self.uncounted_vip_probes.retain(|name, probes| {
+        self.probe_connections_to_subtract.retain(|name, probes| {
             if let Some(traffic) = services.get_mut(name) {
                 let counted = traffic.0.min(*probes);
                 traffic.0 -= counted;
@@ -111,7 +111,7 @@ impl TrafficAccumulator {
             }
             // Probes that the VIP's owner has not counted yet are subtracted from the next traffic
             // sample. Limit their number, because some probes never reach the owner.
-            *probes = (*probes).min(MAX_CARRIED_OVER_VIP_PROBES);
+            *probes = (*probes).min(MAX_PENDING_PROBE_SUBTRACTIONS);
             *probes > 0
         });
     }
@@ -188,12 +188,12 @@ mod tests {
         let mut probed = |probes: u64| {
             let answer = CountersAnswer { probes: [(1, probes)].into(), ..CountersAnswer::default() };
             counting.count_probes(NodeId(1), &answer, &names);
-            counting.subtract_probes();
+            counting.subtract_probe_traffic();
             counting.current_time_slot.services.get("web").map(|web| (web.0, web.1))
         };
         assert_eq!(probed(5), Some((16, 210)), "the first probes of a service are subtracted too");
         assert_eq!(probed(20), Some((1, 210)));
         assert_eq!(probed(23), None, "only probes remain, and two of them are not counted yet");
-        assert_eq!(counting.uncounted_vip_probes["web"], 2);
+        assert_eq!(counting.probe_connections_to_subtract["web"], 2);
     }
 }

@@ -92,7 +92,7 @@ impl PlannedCertificateOrder {
 
     /// Returns the configuration with TLS turned off for the order's service. The cluster rejects
     /// TLS while it has no certificate, so the dry run before the first order uses this variant.
-    pub(super) fn document_without_tls(&self, document: &Document) -> Document {
+    pub(super) fn config_with_service_tls_disabled(&self, document: &Document) -> Document {
         let mut document = document.clone();
         let service = document.services.iter_mut().find(|service| service.name == self.order_request.name);
         if let Some(http) = service.and_then(|service| service.http.as_mut()) {
@@ -121,7 +121,7 @@ impl PlannedCertificateOrder {
 }
 
 fn field_error_from_status(field: &str, status: &Status) -> FieldError {
-    match error_details::problems_from_status(status).first() {
+    match error_details::error_details_from_grpc_status(status).first() {
         Some(Problem { value, reason, action, .. }) => {
             FieldError::new(field, format!("{value} {reason}; {action}"))
         }

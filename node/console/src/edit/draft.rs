@@ -104,10 +104,12 @@ impl EditedItem {
                 _ => text.filter(|text| *text != field.default).unwrap_or_default(),
             }
         };
-        FormFields(self.config_key_fields().map(|field| (field.name.clone(), text(field))).collect())
+        FormFields(
+            self.form_fields_with_config_keys().map(|field| (field.name.clone(), text(field))).collect(),
+        )
     }
 
-    fn config_key_fields(&self) -> impl Iterator<Item = &'static FormField> {
+    fn form_fields_with_config_keys(&self) -> impl Iterator<Item = &'static FormField> {
         self.kind.fields().iter().filter(|field| field.is_key)
     }
 
@@ -122,7 +124,7 @@ impl EditedItem {
     ) -> Vec<String> {
         let (base, current) = (self.form_field_values(base), self.form_field_values(current));
         let mut conflicts = Vec::new();
-        for field in self.config_key_fields() {
+        for field in self.form_fields_with_config_keys() {
             let (base, current) = (base.get_untrimmed(&field.name), current.get_untrimmed(&field.name));
             let is_submitted = |text: &str| {
                 value::is_same_field_text(field.input_kind, submitted.get_untrimmed(&field.name), text)
@@ -234,7 +236,7 @@ impl EditedItem {
     fn updated_toml_table(&self, before: &Table, submitted: &FormFields) -> Result<Table, Vec<FieldError>> {
         let shown = self.form_field_values(before);
         let (mut table, mut errors) = (before.clone(), Vec::new());
-        for field in self.config_key_fields() {
+        for field in self.form_fields_with_config_keys() {
             let (name, text) = (field.name.as_str(), submitted.get_untrimmed(&field.name));
             if !field.visible_when.is_met(submitted) {
                 // The submitted settings hide this form field. Remove its configuration key only if
@@ -340,7 +342,7 @@ fn assign_to_vip_group(
         );
         let error = FieldError::new("snat", text);
         return Err(vec![if existing.is_some() {
-            error.with_link_to(ConfigItemKind::Group, &group.name)
+            error.with_link_to_edit_form(ConfigItemKind::Group, &group.name)
         } else {
             error
         }]);

@@ -25,7 +25,7 @@ impl FieldError {
     }
 
     /// Adds a link to the form of a group or service.
-    pub(super) fn with_link_to(self, kind: ConfigItemKind, name: &str) -> FieldError {
+    pub(super) fn with_link_to_edit_form(self, kind: ConfigItemKind, name: &str) -> FieldError {
         let kind = kind.as_str();
         let url = format!("/edit/{kind}?{}", encode_query(&[(kind, name)]));
         FieldError { link: Some((url, format!("Edit the {kind} {name}"))), ..self }
@@ -56,7 +56,7 @@ pub(super) struct ConfigItemLocation {
 impl ConfigItemLocation {
     /// Converts a validation error in `document` to a form error.
     pub(super) fn to_field_error(&self, problem: &Problem, document: &Document) -> FieldError {
-        let (path, names) = split_names_from_path(&problem.field);
+        let (path, names) = split_field_path_and_names(&problem.field);
         // Both proxy modes use the form fields `http.KEY`.
         let mut path = path.replace(".tcp.", ".http.");
         let service_config =
@@ -68,7 +68,7 @@ impl ConfigItemLocation {
             path = path.replace(".backend.", &format!(".backend[{index}]."));
         }
         let field = self.field_name_for_path(&path);
-        let own_key = key_within_item_path(&self.path, &path);
+        let own_key = relative_config_key(&self.path, &path);
         let mut text = match problem.value.as_str() {
             "" | "true" => problem.reason.clone(),
             value => format!("{value}: {}", problem.reason),
@@ -106,9 +106,9 @@ impl ConfigItemLocation {
         if needs_certificate {
             error.with_link_to_certificates()
         } else if let Some(name) = parse_index_after_prefix(other_item, "service[").and_then(service) {
-            error.with_link_to(ConfigItemKind::Service, name)
+            error.with_link_to_edit_form(ConfigItemKind::Service, name)
         } else if let Some(name) = group.filter(|_| self.kind != ConfigItemKind::Group) {
-            error.with_link_to(ConfigItemKind::Group, name)
+            error.with_link_to_edit_form(ConfigItemKind::Group, name)
         } else {
             error
         }
@@ -131,8 +131,8 @@ impl ConfigItemLocation {
     /// Returns the name of the form's field for a path such as `service[0].port`, or an empty
     /// string if the form has no such field.
     fn field_name_for_path(&self, path: &str) -> String {
-        let group_key = self.group_path.as_deref().and_then(|group| key_within_item_path(group, path));
-        let name = match (key_within_item_path(&self.path, path), group_key) {
+        let group_key = self.group_path.as_deref().and_then(|group| relative_config_key(group, path));
+        let name = match (relative_config_key(&self.path, path), group_key) {
             // An error that names no key means that another item uses the same address and port.
             (Some(""), _) => "port",
             // An error on the whole `http` table means that another service uses the same host and
@@ -150,7 +150,7 @@ impl ConfigItemLocation {
 
 /// Returns the key that `path` names within `item`, such as `snat` for `group[2].snat[0]` within
 /// `group[2]`. Returns `None` if the path belongs to another item.
-fn key_within_item_path<'p>(item: &str, path: &'p str) -> Option<&'p str> {
+fn relative_config_key<'p>(item: &str, path: &'p str) -> Option<&'p str> {
     let rest = path.strip_prefix(item).filter(|_| !item.is_empty())?;
     Some(rest.trim_start_matches('.').split('[').next().unwrap_or_default())
 }
@@ -161,7 +161,7 @@ fn parse_index_after_prefix(text: &str, opening: &str) -> Option<usize> {
 }
 
 /// Splits `service[0] "web".port` into `service[0].port` and the quoted names.
-fn split_names_from_path(field: &str) -> (String, Vec<String>) {
+fn split_field_path_and_names(field: &str) -> (String, Vec<String>) {
     let (mut path, mut names) = (String::new(), Vec::new());
     let mut chars = field.chars();
     while let Some(c) = chars.next() {

@@ -259,13 +259,13 @@ impl FormField {
 }
 
 /// Maps the Rust type of a configuration key to its form control.
-trait HasInputKind {
+trait FormInputType {
     const INPUT_KIND: InputKind;
 }
 
 macro_rules! inputs {
     ($($input:expr => $($type:ty),+;)+) => {
-        $($(impl HasInputKind for $type {
+        $($(impl FormInputType for $type {
             const INPUT_KIND: InputKind = $input;
         })+)+
     };
@@ -281,7 +281,7 @@ inputs! {
         Announce, BackendProtocol, BackendTls, DeadBackend, Encapsulation, ReplicationRole, TlsProfile, UdpFlows;
 }
 
-impl<T: HasInputKind> HasInputKind for Option<T> {
+impl<T: FormInputType> FormInputType for Option<T> {
     const INPUT_KIND: InputKind = T::INPUT_KIND;
 }
 
@@ -298,7 +298,7 @@ macro_rules! declared_fields {
         vec![$({
             let range: &[(u64, u64)] = &[$(($least, $most))?];
             let name = concat!($prefix, stringify!($key));
-            FormField::from_config_key(name, &[$($doc),*], <$type as HasInputKind>::INPUT_KIND, range.first())
+            FormField::from_config_key(name, &[$($doc),*], <$type as FormInputType>::INPUT_KIND, range.first())
         }),*]
     };
 }
@@ -407,7 +407,7 @@ fn service_fields() -> Vec<FormField> {
         .map(FormField::without_config_key),
     );
     for field in &mut fields {
-        (field.section, field.visible_when) = service_field_placement(&field.name);
+        (field.section, field.visible_when) = form_section_and_visibility(&field.name);
     }
     let mut defaults = value::service_table(&Service::default());
     for key in ["vip", "port", "scheduler"] {
@@ -418,7 +418,7 @@ fn service_fields() -> Vec<FormField> {
 
 /// Returns the section and the visibility condition of a field in the service form. By default, a
 /// field goes into the collapsed section for its TOML table.
-fn service_field_placement(name: &str) -> (FormSection, VisibleWhen) {
+fn form_section_and_visibility(name: &str) -> (FormSection, VisibleWhen) {
     use VisibleWhen::*;
     // A key that exists in both proxy modes, `tcp` and `http`, has one form field for both.
     let proxy = |key: &str| if TCP_KEYS.contains(&key) { Proxy } else { Http };

@@ -32,7 +32,7 @@ const HTTPS_PRESET: FieldValues = &[
 ];
 /// The preset form values for a service that serves one URL path of an existing HTTPS site. They
 /// include no certificate and no HTTPS redirect, because the site's main service provides both.
-const HTTPS_PATH_PRESET: FieldValues =
+const HTTPS_PATH_ROUTING_PRESET: FieldValues =
     &[("mode", "http"), ("port", "443"), ("http.tls", "yes"), ("health.type", "tcp")];
 const TCP_PRESET: FieldValues = &[("mode", "nat"), ("health.type", "tcp")];
 const UDP_PRESET: FieldValues = &[("mode", "nat"), ("protocol", "udp"), ("health.type", "udp")];
@@ -87,7 +87,7 @@ pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
         description: "Routes a path prefix of an existing site to other backends, and removes the prefix. \
                       For a single-page application, add an HTTPS site first. Then use this template to add \
                       the application's API.",
-        common_field_values: HTTPS_PATH_PRESET,
+        common_field_values: HTTPS_PATH_ROUTING_PRESET,
         own_field_values: &[("http.backend_path", "/")],
         field_examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.paths", "/api")],
     },
@@ -115,7 +115,7 @@ pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
         id: "oauth2-login",
         title: "oauth2-proxy login path",
         description: "Routes /oauth2 of a protected site to oauth2-proxy.",
-        common_field_values: HTTPS_PATH_PRESET,
+        common_field_values: HTTPS_PATH_ROUTING_PRESET,
         own_field_values: &[("http.paths", "/oauth2")],
         field_examples: &[EXAMPLE_HOSTS, ("backend", "oauth2-proxy 10.0.0.51:4180")],
     },

@@ -13,7 +13,7 @@ use crate::form::split_words;
 
 /// The maximum length in bytes of a form field that holds a list of TOML tables. Parsing TOML needs
 /// many times as much memory as the text.
-const MAX_TABLE_LIST_LEN: usize = 256 << 10;
+const MAX_TOML_FORM_FIELD_BYTES: usize = 256 << 10;
 
 /// The input control of a field, and the syntax of its text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,10 +182,12 @@ pub(super) fn parse_field_text(
             let before = tables_in_array(before);
             lines().map(|line| parse_backend(line, &before)).collect::<Result<Vec<_>, _>>()?.into()
         }
-        InputKind::TableList if trimmed.len() > MAX_TABLE_LIST_LEN => {
-            return Err(format!("The text is longer than {} KiB.", MAX_TABLE_LIST_LEN >> 10));
+        InputKind::TableList if trimmed.len() > MAX_TOML_FORM_FIELD_BYTES => {
+            return Err(format!("The text is longer than {} KiB.", MAX_TOML_FORM_FIELD_BYTES >> 10));
         }
-        InputKind::TableList => lines().zip(1..).map(parse_table_line).collect::<Result<Vec<_>, _>>()?.into(),
+        InputKind::TableList => {
+            lines().zip(1..).map(parse_inline_toml_table).collect::<Result<Vec<_>, _>>()?.into()
+        }
     }))
 }
 
@@ -215,7 +217,7 @@ fn format_inline_toml(value: &Value) -> String {
 
 /// Parses one entry of a list of tables. The error does not quote the line, which may have a
 /// password.
-fn parse_table_line((line, number): (&str, usize)) -> Result<Value, String> {
+fn parse_inline_toml_table((line, number): (&str, usize)) -> Result<Value, String> {
     let parsed = format!("entry = {}", line.trim_end_matches(',')).parse::<Table>();
     parsed.ok().and_then(|mut root| root.remove("entry")).filter(Value::is_table).ok_or_else(|| {
         format!("Invalid entry {number}: expected a table such as {{ type = \"tcp\", port = 80 }}.")

@@ -161,7 +161,7 @@ impl ActionEffect {
             .to_owned(),
         );
         let order = CertificateOrder { name: name.to_owned(), hosts, dns, ..CertificateOrder::default() };
-        let warnings = order_schedule::missing_prerequisite(state, &order)
+        let warnings = order_schedule::missing_acme_challenge_prerequisite(state, &order)
             .map(|lacks| format!("The certificate order cannot start yet: {lacks}"));
         let title = format!("Order the certificate {name}?");
         Ok(ActionEffect {

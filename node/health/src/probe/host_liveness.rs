@@ -10,7 +10,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use komainu_packet::segment::SegmentProbe;
+use komainu_packet::segment::ArpNdpProber;
 
 use super::icmp;
 
@@ -22,9 +22,9 @@ pub(super) async fn host_down_reason(address: IpAddr, within: Duration) -> Optio
         return None;
     }
     let resolution = tokio::task::spawn_blocking(move || {
-        let (interface, mac) = local_interface_for(address)?;
+        let (interface, mac) = local_interface_on_same_subnet(address)?;
         // Without permission to open a packet socket, the host's state stays unknown.
-        let found = SegmentProbe::open(&interface)
+        let found = ArpNdpProber::open(&interface)
             .and_then(|s| s.resolve_mac_addresses(mac, [address], each))
             .ok()?;
         Some(found.contains_key(&address))
@@ -40,7 +40,7 @@ pub(super) async fn host_down_reason(address: IpAddr, within: Duration) -> Optio
 }
 
 /// Returns the name and MAC address of the local interface whose subnet contains `address`.
-fn local_interface_for(address: IpAddr) -> Option<(String, [u8; 6])> {
+fn local_interface_on_same_subnet(address: IpAddr) -> Option<(String, [u8; 6])> {
     let interfaces = pnet::datalink::interfaces().into_iter().filter(|i| i.is_up() && !i.is_loopback());
     let mut near =
         interfaces.filter(|i| i.ips.iter().any(|net| net.contains(address) && net.ip() != address));

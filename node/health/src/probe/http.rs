@@ -15,7 +15,7 @@ use super::body::{BodyExpectation, Framing, MAX_BODY_BYTES, PatternCache};
 use super::endpoint::CheckEndpoint;
 use super::outcome::{ElapsedTime, describe_io_error};
 use super::request::encode;
-use super::response::{ParsedHead, head_needs_reparse, parse_head};
+use super::response::{ParsedHead, parse_head, should_reparse_response_headers};
 use super::tcp::connect;
 use super::tls::TlsClientConfigs;
 
@@ -80,7 +80,8 @@ async fn send_and_check_response(
             Err(e) if response.is_empty() => return Err(describe_io_error(&e)),
             Err(_) => true,
         };
-        if !ended && response.len() <= MAX_HEADER_BYTES && !head_needs_reparse(&response, before) {
+        if !ended && response.len() <= MAX_HEADER_BYTES && !should_reparse_response_headers(&response, before)
+        {
             continue;
         }
         match parse_head(&response, ended) {

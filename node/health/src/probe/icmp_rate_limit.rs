@@ -33,7 +33,7 @@ const ICMP_BURST_REFILL_TIME: Duration = Duration::from_millis(1100 * (ICMP_ERRO
 pub(super) enum RateLimitDecision {
     /// The UDP port may be checked, but no token is reserved for it in the host's ICMP rate limit.
     /// The host might therefore suppress the port unreachable error. See
-    /// [`IcmpRateLimits::no_response_means_port_open`].
+    /// [`IcmpRateLimits::can_assume_udp_port_open`].
     WithoutIcmpToken,
     /// The port may be checked, and one ICMP error in the host's rate limit is reserved for it.
     WithIcmpToken,
@@ -71,7 +71,7 @@ struct HostRateLimit {
     closed_ports: HashSet<SocketAddr>,
     /// The UDP ports whose checks are waiting for the host's ICMP rate limit. Each port leaves the
     /// queue if it is not due for a check again by the given time.
-    ports_awaiting_check: VecDeque<(SocketAddr, Instant)>,
+    rate_limited_port_queue: VecDeque<(SocketAddr, Instant)>,
 }
 
 impl HostRateLimit {
@@ -96,20 +96,20 @@ impl IcmpRateLimits {
         // A port keeps its place in the ICMP rate limit queue for two check intervals, because
         // intervals vary and responses take time.
         let until = now + again * 2 + ICMP_ERROR_INTERVAL;
-        host.ports_awaiting_check.retain(|(port, until)| *port == address || *until >= now);
-        let place = match host.ports_awaiting_check.iter().position(|(port, _)| *port == address) {
+        host.rate_limited_port_queue.retain(|(port, until)| *port == address || *until >= now);
+        let place = match host.rate_limited_port_queue.iter().position(|(port, _)| *port == address) {
             Some(place) => place,
             None => {
-                host.ports_awaiting_check.push_back((address, until));
-                host.ports_awaiting_check.len() - 1
+                host.rate_limited_port_queue.push_back((address, until));
+                host.rate_limited_port_queue.len() - 1
             }
         };
         if ICMP_ERROR_INTERVAL * (place as u32 + 1) <= host.token_bucket_level {
-            host.ports_awaiting_check.remove(place);
+            host.rate_limited_port_queue.remove(place);
             host.token_bucket_level -= ICMP_ERROR_INTERVAL;
             return RateLimitDecision::WithIcmpToken;
         }
-        host.ports_awaiting_check[place].1 = until;
+        host.rate_limited_port_queue[place].1 = until;
         RateLimitDecision::Skip { was_closed: host.closed_ports.contains(&address) }
     }
 
@@ -131,7 +131,7 @@ impl IcmpRateLimits {
             token_bucket_level: if rested { ICMP_ERROR_INTERVAL * ICMP_ERROR_BURST } else { Duration::ZERO },
             refilled_at: now,
             closed_ports: HashSet::new(),
-            ports_awaiting_check: VecDeque::new(),
+            rate_limited_port_queue: VecDeque::new(),
         });
         host.last_icmp_error_at = now;
         host.closed_ports.insert(address);
@@ -144,7 +144,7 @@ impl IcmpRateLimits {
     /// Decides whether a UDP port is open after the check sent at `sent_at` got no response. The
     /// port counts as open if the host's ICMP rate limit would have allowed a port unreachable
     /// error.
-    pub(super) fn no_response_means_port_open(
+    pub(super) fn can_assume_udp_port_open(
         &self,
         address: SocketAddr,
         permit: RateLimitDecision,
@@ -218,7 +218,7 @@ mod tests {
                 return Some(false);
             }
             tokio::time::advance(TEST_CHECK_TIMEOUT / 10).await;
-            self.rate_limits.no_response_means_port_open(address, permit, sent_at).then_some(true)
+            self.rate_limits.can_assume_udp_port_open(address, permit, sent_at).then_some(true)
         }
     }
 

@@ -154,7 +154,7 @@ impl NetworkProber {
             | CheckType::Redis
             | CheckType::Ldap => {
                 // Boxing keeps the futures of the simpler checks small.
-                Box::pin(self.run_multi_message_check(server, check)).await
+                Box::pin(self.run_tcp_session_check(server, check)).await
             }
             CheckType::Http => run_with_timeout(check, http::probe(server, check, &self.regex_cache)).await,
             CheckType::Https => {
@@ -175,7 +175,7 @@ impl NetworkProber {
     }
 
     /// Runs a check that exchanges several messages with the backend over one TCP connection.
-    async fn run_multi_message_check(&self, server: &CheckEndpoint<'_>, check: &HealthCheck) -> CheckResult {
+    async fn run_tcp_session_check(&self, server: &CheckEndpoint<'_>, check: &HealthCheck) -> CheckResult {
         let mut session = match CheckSession::open(server, check, &self.tls_configs).await {
             Ok(session) => session,
             Err(reason) => return CheckResult::failed(reason),

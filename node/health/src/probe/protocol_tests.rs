@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-const MULTI_MESSAGE_CHECK_TYPES: [CheckType; 4] =
+const DATABASE_AND_LDAP_CHECK_TYPES: [CheckType; 4] =
     [CheckType::Mysql, CheckType::Postgresql, CheckType::Redis, CheckType::Ldap];
 const MYSQL_GREETING: &[u8] =
     b"\x0av\0\0\0\0\0noncenon\0\xff\xf7\x2d\0\0\0\0\x15\0\0\0\0\0\0\0\0\0\0cenoncenonce\0mysql_native_password\0";
@@ -172,7 +172,7 @@ async fn endless_responses_are_cut_off() {
 
 #[tokio::test]
 async fn silent_servers_and_other_protocols_fail() {
-    for kind in MULTI_MESSAGE_CHECK_TYPES {
+    for kind in DATABASE_AND_LDAP_CHECK_TYPES {
         let (result, _) =
             run_check_with_canned_response(&health_check_of_type(kind), b"HTTP/1.1 400 Bad Request\r\n\r\n")
                 .await;
@@ -200,7 +200,7 @@ async fn corrupted_responses_cause_no_panic() {
         b"\x30\x84\0\0\0\x10\x02\x01\x01\x61\x84\0\0\0\x07\x0a\x01\0\x04\0\x04\0".to_vec(),
     ];
     let mut rng = StdRng::seed_from_u64(1);
-    for (kind, response) in MULTI_MESSAGE_CHECK_TYPES.into_iter().zip(valid) {
+    for (kind, response) in DATABASE_AND_LDAP_CHECK_TYPES.into_iter().zip(valid) {
         let check = with_test_credentials(HealthCheck {
             role: Some(ReplicationRole::Primary),
             ..health_check_of_type(kind)

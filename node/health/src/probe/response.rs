@@ -82,7 +82,7 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
 /// Returns whether the newly received bytes, which start at offset `before`, can change the result
 /// of [`parse_head`]. That function always parses from the start, so calling it after every small
 /// read of long headers would take seconds.
-pub(super) fn head_needs_reparse(response: &[u8], before: usize) -> bool {
+pub(super) fn should_reparse_response_headers(response: &[u8], before: usize) -> bool {
     // The empty line that ends the headers may have started in the previous read.
     response.len() <= 2 * MAX_STATUS_LINE_LEN || end_of_head(&response[before.saturating_sub(3)..]).is_some()
 }
@@ -197,8 +197,9 @@ mod tests {
     #[test]
     fn long_headers_are_reparsed_only_at_an_empty_line() {
         let long = [b"HTTP/1.1 200 OK\r\na: ", &[b'x'; 20_000][..], b"\r\n\r\nbody"].concat();
-        let reparse_offsets: Vec<usize> =
-            (17_000..=long.len()).filter(|end| head_needs_reparse(&long[..*end], end - 1)).collect();
+        let reparse_offsets: Vec<usize> = (17_000..=long.len())
+            .filter(|end| should_reparse_response_headers(&long[..*end], end - 1))
+            .collect();
         let end = long.len() - 4;
         assert_eq!(reparse_offsets, [end, end + 1]);
         assert!(matches!(parse_head(&long[..end], false), ParsedHead::Complete { status_code: 200, .. }));

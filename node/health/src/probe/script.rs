@@ -35,7 +35,7 @@ use super::session::{credentials, quote_response};
 const MAX_RUNNING_SCRIPTS: usize = 128;
 /// The maximum number of instances of one script, so that a script that hangs leaves capacity for
 /// the others.
-const MAX_RUNNING_PER_SCRIPT: usize = 32;
+const MAX_CONCURRENT_RUNS_PER_SCRIPT: usize = 32;
 /// The output size in bytes above which a script is killed.
 const MAX_OUTPUT_BYTES: usize = 256 * 1024;
 /// The longest wait for output after a script has exited. A process that has left the script's
@@ -120,7 +120,7 @@ impl ScriptRunner {
         let mut by_script = self.permits_by_script.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the semaphores of scripts that are neither running nor waiting.
         by_script.retain(|_, permits| Arc::strong_count(permits) > 1);
-        let new = || Arc::new(Semaphore::new(MAX_RUNNING_PER_SCRIPT));
+        let new = || Arc::new(Semaphore::new(MAX_CONCURRENT_RUNS_PER_SCRIPT));
         by_script.entry(script.to_owned()).or_insert_with(new).clone()
     }
 }
@@ -160,23 +160,23 @@ fn start_script(
     permits: [OwnedSemaphorePermit; 2],
 ) -> Result<RunningScript, String> {
     let path = directory.join(name);
-    metadata_if_securely_owned("script_dir", directory)?;
-    let metadata = metadata_if_securely_owned("script", &path)?;
+    verify_file_owner_and_mode("script_dir", directory)?;
+    let metadata = verify_file_owner_and_mode("script", &path)?;
     if !metadata.is_file() || metadata.mode() & 0o111 == 0 {
         return Err(format!("script {} is not an executable file: run chmod 755 on it", path.display()));
     }
     let mut command = unprivileged_command()?;
     command.arg(&path).args(&check.args).env_clear().envs(script_environment(backend, check));
     command.current_dir("/").process_group(0).stdin(Stdio::null());
-    let (child, output) =
-        spawn_with_output(command).map_err(|error| format!("failed to start {}: {error}", path.display()))?;
+    let (child, output) = spawn_with_output_pipe(command)
+        .map_err(|error| format!("failed to start {}: {error}", path.display()))?;
     let group = KillProcessGroupOnDrop::for_child(&child);
     group.iter().for_each(KillProcessGroupOnDrop::lower_priority);
     Ok(RunningScript { process_group: group, child, output, _permits: permits })
 }
 
 /// Starts `command` with its standard output and standard error connected to one pipe.
-fn spawn_with_output(mut command: Command) -> io::Result<(Child, pipe::Receiver)> {
+fn spawn_with_output_pipe(mut command: Command) -> io::Result<(Child, pipe::Receiver)> {
     let (reader, writer) = io::pipe()?;
     let reader = pipe::Receiver::from_owned_fd(reader.into())?;
     let writer = File::from(OwnedFd::from(writer));
@@ -186,7 +186,7 @@ fn spawn_with_output(mut command: Command) -> io::Result<(Child, pipe::Receiver)
 }
 
 /// Returns the metadata of `path`, unless it is missing or another user could change the file.
-fn metadata_if_securely_owned(what: &str, path: &Path) -> Result<Metadata, String> {
+fn verify_file_owner_and_mode(what: &str, path: &Path) -> Result<Metadata, String> {
     let shown = path.display();
     let metadata = path.metadata().map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => format!("{what} {shown} does not exist: install it on every balancer"),

@@ -66,7 +66,7 @@ pub(super) async fn probe(
             }
             CheckResult::failed(describe_udp_error(&error))
         }
-        Err(_) if refusals.no_response_means_port_open(address, permit, started) => {
+        Err(_) if refusals.can_assume_udp_port_open(address, permit, started) => {
             let absent = match absent {
                 Some(absent) => absent,
                 None => host_down_reason.await,

@@ -93,7 +93,7 @@ fn check_target(id: u32) -> CheckTarget {
         proxy_protocol: false,
         check_settings: HealthCheck::default(),
         initial_health: Health::Unknown,
-        is_owned_by_other_node: false,
+        other_node_decides_health: false,
     }
 }
 
@@ -208,7 +208,7 @@ async fn checks_spread_over_the_interval() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_checks_stay_within_the_limit() {
     let fixture = Fixture::new();
-    *lock(&fixture.probe.check_duration) = CHECK_COUNTS_AS_IDLE_AFTER / 2;
+    *lock(&fixture.probe.check_duration) = CHECK_IDLE_THRESHOLD / 2;
     let often = |id| {
         let mut target = check_target(id);
         (target.check_settings.interval_ms, target.check_settings.timeout_ms) = (50, 50);
@@ -261,7 +261,7 @@ async fn first_checks_run_before_second_checks() {
     fixture.checker.set_targets((1..=count).map(check_target).collect());
     let checks_per_second =
         MAX_CHECK_RATE_PER_CPU * std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
-    let all_asked = Duration::from_secs(u64::from(count / checks_per_second)).max(INITIAL_CHECK_SPREAD);
+    let all_asked = Duration::from_secs(u64::from(count / checks_per_second)).max(FIRST_CHECK_STAGGER_WINDOW);
     sleep_ms((all_asked + Duration::from_millis(100)).as_millis() as u64).await;
     let check_times = lock(&fixture.probe.check_times).len();
     let known = fixture.health_reports().len();
@@ -273,7 +273,7 @@ async fn first_checks_run_before_second_checks() {
 #[tokio::test(start_paused = true)]
 async fn first_checks_are_spread_over_more_time_on_a_non_owner() {
     let fixture = Fixture::new();
-    let elsewhere = |id| CheckTarget { is_owned_by_other_node: true, ..check_target(id) };
+    let elsewhere = |id| CheckTarget { other_node_decides_health: true, ..check_target(id) };
     fixture.checker.set_targets((1..=10_000).map(elsewhere).chain([check_target(10_001)]).collect());
     sleep_ms(2_000).await;
     let known = fixture.health_reports();

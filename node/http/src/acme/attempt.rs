@@ -134,7 +134,7 @@ pub async fn run_order_attempt(
         Err(AttemptError::Temporary(why)) => (why, true),
         Err(AttemptError::Rejected(why)) => (why, false),
         Err(AttemptError::RetryOnOtherBalancer(why)) => {
-            work.hand_over_order(why).await;
+            work.pass_order_to_next_balancer(why).await;
             return;
         }
     };
@@ -360,7 +360,7 @@ impl AcmeOrderAttempt<'_> {
     }
 
     /// Passes the order to the next balancer, or backs off once every balancer has declined it.
-    async fn hand_over_order(&mut self, why: String) {
+    async fn pass_order_to_next_balancer(&mut self, why: String) {
         tracing::info!(certificate = self.order.name, why, "passed the ACME order to another balancer");
         self.order.failures = self.order.failures.saturating_add(1);
         // This balancer cannot handle the ACME order. Back off only if the previous balancer could

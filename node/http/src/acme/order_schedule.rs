@@ -40,8 +40,8 @@ pub fn next_due_order(view: &ClusterView, now_ms: u64, gone: &[NodeId]) -> Optio
         Some(node) if node == own => true,
         Some(node) if !gone.contains(&node) => false,
         _ => {
-            next_attempt_balancer(view, order.failures) == Some(own)
-                && missing_prerequisite(&view.state, order).is_none()
+            balancer_for_next_acme_attempt(view, order.failures) == Some(own)
+                && missing_acme_challenge_prerequisite(&view.state, order).is_none()
         }
     });
     due.next().cloned()
@@ -49,7 +49,7 @@ pub fn next_due_order(view: &ClusterView, now_ms: u64, gone: &[NodeId]) -> Optio
 
 /// Returns the balancer that makes the next attempt. The balancers take turns, because only one of
 /// them may be able to reach the CA.
-pub fn next_attempt_balancer(view: &ClusterView, failures: u32) -> Option<NodeId> {
+pub fn balancer_for_next_acme_attempt(view: &ClusterView, failures: u32) -> Option<NodeId> {
     let balancers = eligible_balancers(view);
     balancers.get(failures as usize % balancers.len().max(1)).copied()
 }
@@ -62,7 +62,7 @@ pub fn eligible_balancers(view: &ClusterView) -> Vec<NodeId> {
 }
 
 /// Returns why the CA could not validate the order's hosts yet, and what to do about it.
-pub fn missing_prerequisite(state: &State, order: &CertificateOrder) -> Option<String> {
+pub fn missing_acme_challenge_prerequisite(state: &State, order: &CertificateOrder) -> Option<String> {
     if order.dns {
         return None;
     }
@@ -145,7 +145,7 @@ pub fn describe_order_problem(state: &State, order: &CertificateOrder, now_ms: u
         return order.error.clone();
     }
     let waits = if order.next_ms <= now_ms && order.attempt.is_none() {
-        missing_prerequisite(state, order)
+        missing_acme_challenge_prerequisite(state, order)
     } else {
         None
     };
@@ -194,7 +194,7 @@ mod tests {
 
     const GROUP_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\", \"192.0.2.101\"]\n";
 
-    fn state_with_services(services: &str) -> State {
+    fn cluster_state_from_services_toml(services: &str) -> State {
         let document = document::parse("services.toml", &format!("{GROUP_TOML}{services}")).unwrap().document;
         let service = |config| {
             let (id, group, backends) = (ServiceId(1), GroupId(1), Vec::new());
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn missing_prerequisites_are_reported_with_a_remedy() {
         let error_for = |services: &str, host: &str| {
-            challenge_vips(&state_with_services(services), host).err().unwrap_or_default()
+            challenge_vips(&cluster_state_from_services_toml(services), host).err().unwrap_or_default()
         };
         let tls = "[service.http]\nhosts = [\"shop.example\", \"*.a.example\"]\ntls = true\n";
         let alone = service_toml("shop", "192.0.2.100", 443, "http", tls);

@@ -20,7 +20,7 @@ use crate::proxy::certificate::{self, now_ms};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after an attempt to obtain a certificate. It gives Raft time to apply the attempt's
 /// result to this node's copy of the cluster state.
-const DELAY_AFTER_ATTEMPT: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_ACME_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a node must be unreachable before another node takes over its certificate order. A node
 /// that only paused briefly may still receive the CA's responses.
 const ORDER_TAKEOVER_DELAY: Duration = Duration::from_secs(5);
@@ -53,12 +53,12 @@ pub async fn run_acme_loop(cluster: ClusterHandle, secret: ClusterKey, dns_comma
         let can_propose = view.leader.is_some() && view.raft_id != 0;
         if can_propose && let Some(order) = order_schedule::next_due_order(&view, now_ms(), &gone) {
             attempt::run_order_attempt(&cluster, &secret, dns_command.as_deref(), &view, &order).await;
-            tokio::time::sleep(DELAY_AFTER_ATTEMPT).await;
+            tokio::time::sleep(PAUSE_AFTER_ACME_ATTEMPT).await;
             continue;
         }
         if can_propose && renewal_check_at <= Instant::now() {
             renewal_check_at = Instant::now() + RENEWAL_CHECK_INTERVAL;
-            if order_schedule::next_attempt_balancer(&view, 0) == Some(view.node.id) {
+            if order_schedule::balancer_for_next_acme_attempt(&view, 0) == Some(view.node.id) {
                 check_early_renewals(&cluster, &secret, &view).await;
             }
         }

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use komainu_cluster::encryption::{ClusterKey, KeyError};
 pub use komainu_cluster::shell::unix_time_ms as now_ms;
-use komainu_cluster::state::{Certificate, MAX_ENCRYPTED_LEN, State};
+use komainu_cluster::state::{Certificate, MAX_ENCRYPTED_CERTIFICATE_LEN, State};
 use komainu_config::pem::{self, PemBlock};
 use komainu_proto::diagnostics::{ChangeWarning, Warning};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
@@ -36,12 +36,12 @@ const MIN_RSA_BITS: usize = 2048;
 pub const RSA_KEY_PREFIX: &str = "RSA";
 
 /// The maximum length in bytes of a certificate chain and its private key in PEM format. After
-/// encryption and Base64 encoding, the text must fit into [`MAX_ENCRYPTED_LEN`].
-const MAX_PEM_LEN: usize = MAX_ENCRYPTED_LEN / 4 * 3 - 1024;
+/// encryption and Base64 encoding, the text must fit into [`MAX_ENCRYPTED_CERTIFICATE_LEN`].
+const MAX_PEM_LEN: usize = MAX_ENCRYPTED_CERTIFICATE_LEN / 4 * 3 - 1024;
 
 /// A validated certificate with its chain and key.
 #[derive(Clone, PartialEq, Eq)]
-pub struct InspectedCertificate {
+pub struct ValidatedCertificateChain {
     /// The host names that the certificate covers, in lower case.
     pub hosts: Vec<String>,
     /// The expiry time in Unix milliseconds.
@@ -55,7 +55,7 @@ pub struct InspectedCertificate {
 }
 
 /// The debug output omits the private key.
-impl fmt::Debug for InspectedCertificate {
+impl fmt::Debug for ValidatedCertificateChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Inspected").field("hosts", &self.hosts).finish_non_exhaustive()
     }
@@ -65,7 +65,11 @@ impl fmt::Debug for InspectedCertificate {
 ///
 /// # Errors
 /// Returns a message for the user if the certificate cannot be used.
-pub fn validate_chain_and_key(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertificate, String> {
+pub fn validate_chain_and_key(
+    chain: &str,
+    key: &str,
+    now_ms: u64,
+) -> Result<ValidatedCertificateChain, String> {
     let chain = CertificateChain::new(chain, key)?;
     let parsed = chain::parse_certificates(&chain.certificates)?;
     let own = parsed
@@ -113,7 +117,7 @@ pub fn validate_chain_and_key(chain: &str, key: &str, now_ms: u64) -> Result<Ins
             "the certificate chain and key take {len} KB, and the limit is {most} KB: remove unneeded certificates"
         ));
     }
-    Ok(InspectedCertificate { hosts, not_after_ms: ends, issuer: issuer_name(own), warnings, pem })
+    Ok(ValidatedCertificateChain { hosts, not_after_ms: ends, issuer: issuer_name(own), warnings, pem })
 }
 
 /// Describes a weakness that OpenSSL rejects at security level 2 (SSL_CTX_set_security_level(3)).
@@ -163,11 +167,11 @@ fn subject_alt_names(certificate: &X509Certificate<'_>) -> Vec<String> {
 pub fn encrypt_certificate(
     secret: &ClusterKey,
     name: &str,
-    inspected: &InspectedCertificate,
+    inspected: &ValidatedCertificateChain,
 ) -> Result<Certificate, KeyError> {
     let sealed = STANDARD
         .encode(secret.encrypt_stored_secret(&encryption_context_label(name), inspected.pem.as_bytes())?);
-    let InspectedCertificate { hosts, not_after_ms, issuer, .. } = inspected.clone();
+    let ValidatedCertificateChain { hosts, not_after_ms, issuer, .. } = inspected.clone();
     Ok(Certificate { name: name.to_owned(), hosts, not_after_ms, issuer, stands_in: false, sealed })
 }
 
@@ -190,7 +194,7 @@ pub fn create_placeholder_certificate(
 ///
 /// # Errors
 /// Fails for the same reasons as [`create_placeholder_certificate`].
-pub fn generate_self_signed(hosts: &[String]) -> Result<InspectedCertificate, String> {
+pub fn generate_self_signed(hosts: &[String]) -> Result<ValidatedCertificateChain, String> {
     let failed = |error: rcgen::Error| format!("failed to generate a certificate for these hosts: {error}");
     let mut params = CertificateParams::new(hosts.to_vec()).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
@@ -391,7 +395,7 @@ kDikNnDkSWQF65NnHGUJf6q1l9qpsDFv
         assert!(!shown.contains("PRIVATE") && !shown.contains(key.lines().nth(1).unwrap()));
         assert_eq!(decrypt_certificate(&secret, &sealed).as_ref(), Some(&inspected.pem));
         // Earlier releases encrypted the text without normalising it.
-        let glued = InspectedCertificate {
+        let glued = ValidatedCertificateChain {
             pem: inspected.pem.replace("-----\n-----", "----------"),
             ..inspected.clone()
         };

@@ -37,7 +37,7 @@ pub fn check_document(
     // are already validated, and HAProxy would use up the timeout computing them.
     model.pools.iter_mut().for_each(|pool| pool.proxy_settings.users.clear());
     let certificates = if model.terminates_tls() { certificates } else { &[] };
-    match run_haproxy_check(&model, &servers::servers_from_document(document), certificates, secret) {
+    match run_haproxy_check(&model, &servers::haproxy_servers_from_config(document), certificates, secret) {
         Ok(alerts) => {
             alerts.iter().map(|alert| config_error_from_haproxy_alert(document, &alert.message)).collect()
         }
@@ -47,13 +47,13 @@ pub fn check_document(
 
 fn check_password_hash_cost(model: &HaproxyConfigModel) -> Option<ConfigProblem> {
     let total = hash_cost::total_hash_time(model);
-    (total > hash_cost::MAX_TOTAL_HASH_TIME).then(|| ConfigProblem {
+    (total > hash_cost::MAX_TOTAL_PASSWORD_HASHING_TIME).then(|| ConfigProblem {
         path: "service.http.users".to_owned(),
         value: format!("{} users", model.pools.iter().map(|pool| pool.proxy_settings.users.len()).sum::<usize>()),
         reason: format!(
             "HAProxy would need about {} s to compute the password hashes at each start, and the limit is {} s",
             total.as_secs_f64().ceil(),
-            hash_cost::MAX_TOTAL_HASH_TIME.as_secs()
+            hash_cost::MAX_TOTAL_PASSWORD_HASHING_TIME.as_secs()
         ),
         action: "use faster hashes (`openssl passwd -6`), fewer users, or auth_url".to_owned(),
     })
@@ -100,7 +100,7 @@ pub fn rejected_certificates(files: &ProxyFiles) -> Result<RejectedCertificates,
 /// Returns why HAProxy rejects a certificate with its chain and key, or why the check failed.
 /// Returns `None` if HAProxy accepts it, or if this node cannot run HAProxy.
 pub fn certificate_error(pem: &str) -> Option<String> {
-    let file = process::memory_file("komainu-certificate", pem).map_err(|error| error.to_string());
+    let file = process::create_in_memory_file("komainu-certificate", pem).map_err(|error| error.to_string());
     match file.and_then(|file| rejected_certificate_files(&[&file])) {
         Ok(rejected) => rejected.into_values().next(),
         Err(reason) => Some(reason),

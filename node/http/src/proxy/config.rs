@@ -27,7 +27,7 @@ use super::model::{ClientPolicy, HaproxyConfigModel, Listener, Pool, RouteTarget
 use super::quote::quote;
 use super::redirect::render_redirect;
 use super::routes::target_name;
-use super::servers::{self, HaproxyServers, PoolPaths};
+use super::servers::{self, BackendSectionFilePaths, HaproxyServers};
 use super::{passthrough, persistence, routes, stick_table};
 
 /// Maximum number of file descriptors of a HAProxy process. A connection takes two, and about 40
@@ -48,7 +48,7 @@ const HARD_STOP_AFTER: &str = "1h";
 /// HAProxy's `hard-stop-after` time if any service is in mode `tcp`. It replaces
 /// [`HARD_STOP_AFTER`], because TCP clients hold connections for days. The value is close to the
 /// maximum that HAProxy accepts.
-const HARD_STOP_AFTER_WITH_TCP: &str = "24d";
+const TCP_MODE_HARD_STOP_AFTER: &str = "24d";
 /// Time limit in ms for one connection attempt to a backend.
 pub(super) const CONNECT_TIMEOUT_MS: u32 = 5000;
 
@@ -76,7 +76,7 @@ pub struct HaproxyConfigPaths {
     /// The sockets and files of each listener, in the order of [`HaproxyConfigModel::listeners`].
     pub listener_paths: Vec<ListenerPaths>,
     /// The files of each service, in the order of [`HaproxyConfigModel::pools`].
-    pub pool_paths: Vec<PoolPaths>,
+    pub pool_paths: Vec<BackendSectionFilePaths>,
 }
 
 /// The socket and files of a listener.
@@ -92,7 +92,7 @@ pub struct ListenerPaths {
     /// The internal socket through which the SNI frontend passes connections to the HTTP frontend.
     /// The first string is the argument of `bind`, and the second is the address for the `server`
     /// line.
-    pub sni_to_http_socket: Option<(String, String)>,
+    pub internal_http_frontend_socket: Option<(String, String)>,
     /// Additional TLS arguments of `bind`.
     pub tls_options: String,
     /// Path of the listener's own certificate list, if its hosts have different TLS settings.
@@ -106,7 +106,7 @@ pub fn render(
     servers: &HaproxyServers,
 ) -> String {
     let hard_stop_after =
-        if model.pools.iter().any(Pool::is_tcp) { HARD_STOP_AFTER_WITH_TCP } else { HARD_STOP_AFTER };
+        if model.pools.iter().any(Pool::is_tcp) { TCP_MODE_HARD_STOP_AFTER } else { HARD_STOP_AFTER };
     let mut out = format!(
         "global\n  fd-hard-limit {MAX_FILE_DESCRIPTORS}\n  no strict-limits\n  hard-stop-after {hard_stop_after}\n  \
          tune.bufsize 32768\n  tune.maxrewrite 8192\n  tune.http.maxhdr {MAX_HEADERS}\n  tune.h2.initial-window-size {H2_WINDOW_BYTES}\n  \
@@ -152,7 +152,7 @@ pub fn render(
         }
         if let Some(names) = &own.passthrough_map {
             let proxy = own
-                .sni_to_http_socket
+                .internal_http_frontend_socket
                 .as_ref()
                 .map(|(_, address)| address.as_str())
                 .filter(|_| listener.terminates_tls);
@@ -177,7 +177,7 @@ pub fn render(
             &mut out,
             model,
             pool,
-            locations.pool_paths.get(i).unwrap_or(&PoolPaths::default()),
+            locations.pool_paths.get(i).unwrap_or(&BackendSectionFilePaths::default()),
             servers,
         );
     }
@@ -196,7 +196,7 @@ fn render_frontend(
         bind_address: listen,
         routing_map: file,
         tls_options: options,
-        sni_to_http_socket: hop,
+        internal_http_frontend_socket: hop,
         ..
     } = own;
     let mut tls = String::new();
@@ -294,7 +294,7 @@ fn render_backend(
     out: &mut String,
     model: &HaproxyConfigModel,
     pool: &Pool,
-    locations: &PoolPaths,
+    locations: &BackendSectionFilePaths,
     servers: &HaproxyServers,
 ) {
     let http = &pool.proxy_settings;
@@ -342,7 +342,7 @@ fn render_backend(
         );
         return servers::render(out, pool, locations, servers);
     }
-    if pool.shares_host_with_auth_service {
+    if pool.shares_hostname_with_protected_service {
         identity::remove_login_headers(out);
     }
     if pool.requires_matching_sni {
@@ -371,11 +371,11 @@ fn render_backend(
     }
     paths::render_path_rewrite_rules(out, http);
     access::render_auth_cookie_rule(out, http);
-    headers::render_service_rules(out, http);
+    headers::render_configured_header_rules(out, http);
     for line in custom_lines.unwrap_or_default() {
         let _ = writeln!(out, "  {line}");
     }
-    identity::remove_header_aliases(out, http);
+    identity::render_delete_header_name_variants(out, http);
     if let Some(cookie) = &http.cookie {
         persistence::render_sticky_cookie_rules(out, cookie, http.tls);
     }
@@ -441,14 +441,14 @@ mod tests {
             (
                 (text.to_owned(), format!("/{text}")),
                 Route {
-                    targets_by_header_match: vec![header],
+                    header_based_route_targets: vec![header],
                     default_target: Some(RouteTarget::Pool(text.to_owned())),
                 },
             ),
             (
                 (text.to_owned(), "/".to_owned()),
                 Route {
-                    targets_by_header_match: vec![],
+                    header_based_route_targets: vec![],
                     default_target: Some(RouteTarget::Passthrough(text.to_owned())),
                 },
             ),
@@ -480,7 +480,7 @@ mod tests {
                 },
                 client_policy: ClientPolicy::default(),
                 requires_matching_sni: true,
-                shares_host_with_auth_service: true,
+                shares_hostname_with_protected_service: true,
                 suspension_reason: None,
             }],
         }
@@ -502,7 +502,7 @@ mod tests {
         let own = ListenerPaths {
             bind_address: "127.0.0.1:1".to_owned(),
             passthrough_map: Some("names".to_owned()),
-            sni_to_http_socket: Some(("fd@8".to_owned(), "unix@a".to_owned())),
+            internal_http_frontend_socket: Some(("fd@8".to_owned(), "unix@a".to_owned())),
             ..ListenerPaths::default()
         };
         let locations = HaproxyConfigPaths { listener_paths: vec![own], ..HaproxyConfigPaths::default() };

@@ -21,7 +21,7 @@ const ACCESS_FS_WRITE_FILE: u64 = 1 << 1;
 const ACCESS_FS_READ_FILE: u64 = 1 << 2;
 const ACCESS_FS_READ_DIR: u64 = 1 << 3;
 /// All access rights of Landlock ABI version 1.
-const ABI_1_RIGHTS: u64 = (1 << 13) - 1;
+const LANDLOCK_V1_ACCESS_RIGHTS: u64 = (1 << 13) - 1;
 /// The right to truncate files, which is available from Landlock ABI version 3 (Linux 6.2).
 const ACCESS_FS_TRUNCATE: u64 = 1 << 14;
 
@@ -33,7 +33,7 @@ struct PathBeneath {
 
 /// Directories with programs and libraries. `haproxy` may be a wrapper script, and OpenSSL and the
 /// C library load modules at run time.
-const PROGRAM_DIRECTORIES: [&str; 10] = [
+const BINARY_AND_LIBRARY_DIRECTORIES: [&str; 10] = [
     "/bin",
     "/sbin",
     "/lib",
@@ -106,14 +106,18 @@ impl Ruleset {
             UNAVAILABLE_WARNING.call_once(|| tracing::warn!("{}", unavailable_reason().unwrap_or_default()));
             return Ok(None);
         };
-        let handled = if version >= 3 { ABI_1_RIGHTS | ACCESS_FS_TRUNCATE } else { ABI_1_RIGHTS };
+        let handled = if version >= 3 {
+            LANDLOCK_V1_ACCESS_RIGHTS | ACCESS_FS_TRUNCATE
+        } else {
+            LANDLOCK_V1_ACCESS_RIGHTS
+        };
         // SAFETY: the first version of `struct landlock_ruleset_attr` consists of this one field.
         let fd = check_syscall_result(unsafe {
             libc::syscall(libc::SYS_landlock_create_ruleset, &raw const handled, size_of::<u64>(), 0_u32)
         })?;
         // SAFETY: the call returned a new descriptor, which nothing else owns.
         let ruleset = Ruleset(unsafe { OwnedFd::from_raw_fd(fd as RawFd) });
-        let directories = PROGRAM_DIRECTORIES.iter().map(Into::into);
+        let directories = BINARY_AND_LIBRARY_DIRECTORIES.iter().map(Into::into);
         for path in upgrade_detection::binary_and_libraries(program).into_iter().chain(directories) {
             ruleset.allow(&path, ACCESS_FS_READ_FILE | ACCESS_FS_EXECUTE)?;
         }

@@ -11,7 +11,7 @@ use komainu_config::pem::{self, CERTIFICATE_LABEL};
 use super::config::{self, HaproxyConfigPaths, ListenerPaths, tls};
 use super::model::{HaproxyConfigModel, Pool};
 use super::runtime_certificates::{self, ChallengeResponses, LoadedCertificate, RuntimeCertificates};
-use super::servers::PoolPaths;
+use super::servers::BackendSectionFilePaths;
 use super::sni::{self, CandidateCertificate};
 use super::{certificate, passthrough, process, routes};
 
@@ -33,7 +33,7 @@ pub struct ProxyFiles {
     lua_script: Option<OwnedFd>,
     /// For each service: its sorry page, the CA certificates for its backends, its client ACL, and
     /// its source IP persistence map.
-    files_by_pool: Vec<[Option<OwnedFd>; 4]>,
+    haproxy_fds_per_service: Vec<[Option<OwnedFd>; 4]>,
 }
 
 struct CertificateFile {
@@ -64,7 +64,9 @@ impl ProxyFiles {
             let file = match (rejected, pem) {
                 (Some((_, why)), _) => Err(format!("HAProxy rejects it ({why})")),
                 (None, None) => Err("this node's cluster secret cannot decrypt the certificate".to_owned()),
-                (None, Some(pem)) => Ok(process::memory_file("komainu-certificate", &pem).map_err(failed)?),
+                (None, Some(pem)) => {
+                    Ok(process::create_in_memory_file("komainu-certificate", &pem).map_err(failed)?)
+                }
             };
             given.push(CertificateFile { certificate: certificate.clone(), is_rsa, file });
         }
@@ -84,36 +86,41 @@ impl ProxyFiles {
             // Generate a self-signed certificate, because HAProxy does not start without any
             // certificate. A failed start would also take down the services without TLS.
             let made = certificate::generate_self_signed(&["no-certificate.invalid".to_owned()])?;
-            let file = process::memory_file("komainu-certificate", &made.pem).map_err(failed)?;
+            let file = process::create_in_memory_file("komainu-certificate", &made.pem).map_err(failed)?;
             listed.0 = process::fd_path(&file) + "\n";
             placeholder = Some(file);
         }
         let listeners = model.listeners.values().map(|listener| {
-            let names = optional_memory_file(
+            let names = create_memfd_if_some(
                 "komainu-names",
                 passthrough::render_passthrough_map(listener).as_ref(),
             )?;
             let tls = tls::TlsFiles::new(listener, &offered, &listed.0, now_ms)?;
-            Ok((process::memory_file("komainu-routes", &routes::render_routing_map(listener))?, names, tls))
+            Ok((
+                process::create_in_memory_file("komainu-routes", &routes::render_routing_map(listener))?,
+                names,
+                tls,
+            ))
         });
         let listeners = listeners.collect::<io::Result<_>>().map_err(failed)?;
         Ok(ProxyFiles {
             listener_files: listeners,
-            certificate_list_file: process::memory_file("komainu-certificates", &listed.0).map_err(failed)?,
+            certificate_list_file: process::create_in_memory_file("komainu-certificates", &listed.0)
+                .map_err(failed)?,
             certificate_list: listed,
             placeholder_certificate: placeholder,
             certificates: given,
-            acme_challenge_map: process::memory_file(
+            acme_challenge_map: process::create_in_memory_file(
                 "komainu-answers",
                 &runtime_certificates::render_challenge_map(answers),
             )
             .map_err(failed)?,
             lua_script: model
                 .needs_lua_script()
-                .then(|| process::memory_file("komainu-script", config::LUA_SCRIPT))
+                .then(|| process::create_in_memory_file("komainu-script", config::LUA_SCRIPT))
                 .transpose()
                 .map_err(failed)?,
-            files_by_pool: model
+            haproxy_fds_per_service: model
                 .pools
                 .iter()
                 .map(create_pool_files)
@@ -125,7 +132,7 @@ impl ProxyFiles {
     /// Returns all files that the HAProxy process must inherit.
     pub fn inherited_fds(&self) -> impl Iterator<Item = &OwnedFd> {
         let certificates = self.certificates().map(|(_, file)| file).chain(&self.placeholder_certificate);
-        let pools = self.files_by_pool.iter().flatten().flatten();
+        let pools = self.haproxy_fds_per_service.iter().flatten().flatten();
         let listeners = self.listener_files.iter();
         let listeners = listeners
             .flat_map(|(routes, names, tls)| [routes].into_iter().chain(names).chain(&tls.inherited_fds));
@@ -166,7 +173,7 @@ impl ProxyFiles {
     }
 
     /// Returns the file paths that HAProxy's configuration refers to. `listens` supplies
-    /// [`ListenerPaths::bind_address`] and [`ListenerPaths::sni_to_http_socket`] for each listener.
+    /// [`ListenerPaths::bind_address`] and [`ListenerPaths::internal_http_frontend_socket`] for each listener.
     pub fn config_paths(
         &self,
         control: Option<String>,
@@ -178,19 +185,18 @@ impl ProxyFiles {
             bind_address: listen,
             routing_map: process::fd_path(routes),
             passthrough_map: path(names),
-            sni_to_http_socket: hop,
+            internal_http_frontend_socket: hop,
             tls_options: tls.bind_options.clone(),
             certificate_list: tls.certificate_list.clone(),
         });
-        let pools =
-            self.files_by_pool.iter().map(|[sorry_page, authorities, clients, persistent_clients]| {
-                PoolPaths {
-                    sorry_page: path(sorry_page),
-                    ca_certificates: path(authorities),
-                    client_acl_map: path(clients),
-                    persistence_map: path(persistent_clients),
-                }
-            });
+        let pools = self.haproxy_fds_per_service.iter().map(
+            |[sorry_page, authorities, clients, persistent_clients]| BackendSectionFilePaths {
+                sorry_page: path(sorry_page),
+                ca_certificates: path(authorities),
+                client_acl_map: path(clients),
+                persistence_map: path(persistent_clients),
+            },
+        );
         let answers = process::fd_path(&self.acme_challenge_map);
         HaproxyConfigPaths {
             runtime_api_socket: control,
@@ -206,13 +212,13 @@ impl ProxyFiles {
 fn create_pool_files(pool: &Pool) -> io::Result<[Option<OwnedFd>; 4]> {
     let sorry_page = pool.proxy_settings.sorry_page.as_ref().map(|text| config::sorry_page_response(text));
     Ok([
-        optional_memory_file("komainu-page", sorry_page.as_ref())?,
-        optional_memory_file(
+        create_memfd_if_some("komainu-page", sorry_page.as_ref())?,
+        create_memfd_if_some(
             "komainu-authorities",
             ca_certificates(pool.proxy_settings.backend_tls_ca.as_ref()).as_ref(),
         )?,
-        optional_memory_file("komainu-clients", config::client_acl_map(&pool.client_policy).as_ref())?,
-        optional_memory_file(
+        create_memfd_if_some("komainu-clients", config::client_acl_map(&pool.client_policy).as_ref())?,
+        create_memfd_if_some(
             "komainu-persistence",
             pool.persistence.as_ref().map(|own| &own.initial_client_to_server_map),
         )?,
@@ -224,6 +230,6 @@ fn ca_certificates(text: Option<&String>) -> Option<String> {
     text.map(|text| pem::filter_by_label(text, CERTIFICATE_LABEL))
 }
 
-fn optional_memory_file(name: &str, text: Option<&String>) -> io::Result<Option<OwnedFd>> {
-    text.map(|text| process::memory_file(name, text)).transpose()
+fn create_memfd_if_some(name: &str, text: Option<&String>) -> io::Result<Option<OwnedFd>> {
+    text.map(|text| process::create_in_memory_file(name, text)).transpose()
 }

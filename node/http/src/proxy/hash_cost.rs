@@ -7,7 +7,7 @@ use super::model::HaproxyConfigModel;
 
 /// Maximum estimated time for computing all password hashes of a configuration. Every reload spends
 /// that time again.
-pub const MAX_TOTAL_HASH_TIME: Duration = Duration::from_secs(120);
+pub const MAX_TOTAL_PASSWORD_HASHING_TIME: Duration = Duration::from_secs(120);
 
 /// Returns the estimated time that HAProxy needs to compute all password hashes. The estimate does
 /// not depend on the machine, so all nodes accept the same configurations.

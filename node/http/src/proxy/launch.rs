@@ -36,8 +36,8 @@ pub(super) struct ListenSockets<'a> {
 }
 
 /// A HAProxy process that is loading its configuration. Dropping this value kills the process.
-pub(super) struct StartingProcess {
-    /// `None` once [`StartingProcess::poll`] has returned a result.
+pub(super) struct StartingHaproxyProcess {
+    /// `None` once [`StartingHaproxyProcess::poll`] has returned a result.
     process: Option<HaproxyProcess>,
     /// A connection on which a command was sent to HAProxy's runtime API. The process is ready when
     /// it responds.
@@ -46,7 +46,7 @@ pub(super) struct StartingProcess {
     deadline: Instant,
 }
 
-impl StartingProcess {
+impl StartingHaproxyProcess {
     /// Returns the process if it is ready, an error message if it failed, or `None` if it is still
     /// loading.
     pub(super) fn poll(&mut self) -> Option<Result<HaproxyProcess, String>> {
@@ -88,7 +88,7 @@ impl StartingProcess {
     }
 }
 
-impl Drop for StartingProcess {
+impl Drop for StartingHaproxyProcess {
     fn drop(&mut self) {
         self.abort();
     }
@@ -105,7 +105,7 @@ pub(super) fn start_haproxy(
     files: &ProxyFiles,
     sockets: &ListenSockets<'_>,
     control: &Path,
-) -> Result<StartingProcess, String> {
+) -> Result<StartingHaproxyProcess, String> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => {
             "HAProxy is not installed, so this node cannot run services in mode \"http\" or \"tcp\". Other \
@@ -138,13 +138,18 @@ pub(super) fn start_haproxy(
     let ways = listens.iter().map(|fd| number(fd)).zip(hops().map(|hop| hop.map(ends)));
     let locations = files.config_paths(Some(number(&api)), ways);
     let text = config::render(model, &locations, servers);
-    let config = process::memory_file("komainu-proxy", &text).map_err(failed)?;
+    let config = process::create_in_memory_file("komainu-proxy", &text).map_err(failed)?;
     let hops = hops().flatten().flat_map(|hop| [&hop.listen_fd, &hop.connect_fd]);
     let all: Vec<&OwnedFd> = files.inherited_fds().chain(listens).chain(hops).chain([&api]).collect();
     let process = Some(HaproxyProcess::start(&config, &all, false).map_err(failed)?);
     let deadline =
         Instant::now() + START_TIMEOUT + hash_cost::total_hash_time(model) * PASSWORD_HASH_TIME_SAFETY_FACTOR;
-    Ok(StartingProcess { process, readiness_probe: probe, runtime_api_socket: control.to_owned(), deadline })
+    Ok(StartingHaproxyProcess {
+        process,
+        readiness_probe: probe,
+        runtime_api_socket: control.to_owned(),
+        deadline,
+    })
 }
 
 /// Opens the sockets of a listener, unless they are open already.

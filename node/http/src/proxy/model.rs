@@ -87,7 +87,7 @@ pub type HeaderMatch = (String, String);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Route {
     /// The targets that require a header, in configuration order. The first match wins.
-    pub targets_by_header_match: Vec<(HeaderMatch, RouteTarget)>,
+    pub header_based_route_targets: Vec<(HeaderMatch, RouteTarget)>,
     /// The target for requests that match no header condition. If it is `None`, routing continues
     /// with a shorter path prefix or a wildcard host.
     pub default_target: Option<RouteTarget>,
@@ -125,7 +125,7 @@ pub struct Pool {
     pub requires_matching_sni: bool,
     /// Whether this service shares a host name with any service that requires authentication
     /// (`users` or `auth_url`).
-    pub shares_host_with_auth_service: bool,
+    pub shares_hostname_with_protected_service: bool,
     /// The reason why the service responds to every request with status 503, or `None` if it works
     /// normally.
     pub suspension_reason: Option<SuspensionReason>,
@@ -228,7 +228,7 @@ impl HaproxyConfigModel {
                         route.default_target = Some(target.clone());
                     }
                     route
-                        .targets_by_header_match
+                        .header_based_route_targets
                         .extend(headers.iter().map(|header| (header.clone(), target.clone())));
                 }
             }
@@ -246,7 +246,7 @@ impl HaproxyConfigModel {
                 proxy_settings: Http { hosts: Vec::new(), paths, match_headers: Vec::new(), cookie, ..http },
                 client_policy: clients,
                 requires_matching_sni: false,
-                shares_host_with_auth_service: false,
+                shares_hostname_with_protected_service: false,
                 suspension_reason: None,
             });
             tls.push(own_tls);
@@ -262,7 +262,7 @@ impl HaproxyConfigModel {
         }
         let on_login_hosts = login_hosts::services_on_auth_hosts(&model);
         for (pool, own) in model.pools.iter_mut().zip(tls) {
-            pool.shares_host_with_auth_service = on_login_hosts.contains(&pool.name);
+            pool.shares_hostname_with_protected_service = on_login_hosts.contains(&pool.name);
             pool.requires_matching_sni = own.iter().any(|(at, tls)| {
                 let differs =
                     model.listeners.get(at).is_some_and(|listener| !listener.tls_by_host.is_empty());
@@ -312,14 +312,14 @@ impl Listener {
 
     fn route_targets(&self) -> impl Iterator<Item = &RouteTarget> {
         self.routes.values().flat_map(|route| {
-            route.targets_by_header_match.iter().map(|(_, to)| to).chain(&route.default_target)
+            route.header_based_route_targets.iter().map(|(_, to)| to).chain(&route.default_target)
         })
     }
 }
 
 fn host_path_pairs(http: &Http) -> impl Iterator<Item = (String, String)> + '_ {
     let hosts = if http.hosts.is_empty() { vec!["*".to_owned()] } else { http.hosts.clone() };
-    let paths = paths::matched_prefixes(http);
+    let paths = paths::path_prefixes_to_match(http);
     hosts
         .into_iter()
         .flat_map(move |host| paths.clone().into_iter().map(move |path| (host.clone(), path.into_owned())))

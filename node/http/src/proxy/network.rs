@@ -31,14 +31,14 @@ pub struct ProxyNetwork {
     installed_routes: Mutex<InstalledRoutes>,
 }
 
-type ReplyRoutes = BTreeMap<(GroupId, IpAddr), ProxyReplyRoute>;
+type ProxyReplyRoutes = BTreeMap<(GroupId, IpAddr), ProxyReplyRoute>;
 
 #[derive(Default)]
 struct InstalledRoutes {
     netlink: Option<ProxyRoutes>,
     /// The route for the proxy's responses, keyed by VIP group and proxy address. Each group has
     /// one proxy address per address family.
-    routes: ReplyRoutes,
+    routes: ProxyReplyRoutes,
     last_repair_at: Option<Instant>,
     warning: Option<Warning>,
     is_shut_down: bool,
@@ -105,8 +105,8 @@ impl ProxyNetwork {
         installed.is_shut_down = true;
     }
 
-    fn desired_routes(&self, state: &State, now: &ReplyRoutes) -> ReplyRoutes {
-        let mut wanted = ReplyRoutes::new();
+    fn desired_routes(&self, state: &State, now: &ProxyReplyRoutes) -> ProxyReplyRoutes {
+        let mut wanted = ProxyReplyRoutes::new();
         let Some(device) = self.data_path.data_path().tun_ifindex() else { return wanted };
         let leases = self.data_path.leases();
         let links = self.data_path.data_path().links();
@@ -146,14 +146,14 @@ impl ProxyNetwork {
 /// Returns the route to the node that owns `vip`. That node answers ARP and neighbour discovery only
 /// on the VIP's own network.
 fn route_to_vip_owner(links: &[LinkInfo], vip: IpAddr) -> ProxyReplyRoute {
-    let index =
-        inside_link_of(links, vip).and_then(|link| nix::net::if_::if_nametoindex(link.name.as_str()).ok());
+    let index = inside_interface_for_vip(links, vip)
+        .and_then(|link| nix::net::if_::if_nametoindex(link.name.as_str()).ok());
     index.map_or(ProxyReplyRoute::VipOwner(vip), |index| ProxyReplyRoute::InsideVipOwner(index, vip))
 }
 
 /// Returns the inside interface that is up and has the longest prefix match for `vip`. Returns
 /// `None` if a subnet of the service interface (the first of `links`) contains `vip`.
-fn inside_link_of(links: &[LinkInfo], vip: IpAddr) -> Option<&LinkInfo> {
+fn inside_interface_for_vip(links: &[LinkInfo], vip: IpAddr) -> Option<&LinkInfo> {
     let common_bits = |own: IpAddr| match (own, vip) {
         (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
         (IpAddr::V6(a), IpAddr::V6(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
@@ -173,8 +173,8 @@ fn inside_link_of(links: &[LinkInfo], vip: IpAddr) -> Option<&LinkInfo> {
 
 fn apply_route_changes(
     kernel: &mut ProxyRoutes,
-    routes: &mut ReplyRoutes,
-    wanted: &ReplyRoutes,
+    routes: &mut ProxyReplyRoutes,
+    wanted: &ProxyReplyRoutes,
 ) -> io::Result<()> {
     for (&(group, address), &answers) in wanted {
         let before = routes.get(&(group, address));
@@ -199,7 +199,7 @@ fn apply_route_changes(
 }
 
 /// Restores missing addresses, rules and routes.
-fn repair_routes(kernel: &mut ProxyRoutes, routes: &ReplyRoutes) -> io::Result<()> {
+fn repair_routes(kernel: &mut ProxyRoutes, routes: &ProxyReplyRoutes) -> io::Result<()> {
     let mut missing = false;
     for (&(group, address), &answers) in routes {
         missing |= kernel.restore_missing(address, group.0, answers)?;
@@ -229,7 +229,9 @@ mod tests {
             link("eth1", [10, 1, 0, 1], 8),
             link("eth2", [10, 2, 0, 1], 24),
         ];
-        let inside = |vip: &str| inside_link_of(&links, vip.parse().unwrap()).map(|found| found.name.clone());
+        let inside = |vip: &str| {
+            inside_interface_for_vip(&links, vip.parse().unwrap()).map(|found| found.name.clone())
+        };
         assert_eq!(inside("10.1.0.100").as_deref(), Some("eth1"));
         assert_eq!(inside("10.2.0.100").as_deref(), Some("eth2"));
         for vip in ["10.0.0.100", "192.0.2.100", "2001:db8::100"] {

@@ -157,7 +157,7 @@ mod tests {
             ("shop.a.example", RouteTarget::Pool("shop".to_owned())),
             ("*.a.example", RouteTarget::Passthrough("own".to_owned())),
         ] {
-            let route = Route { targets_by_header_match: vec![], default_target: Some(to) };
+            let route = Route { header_based_route_targets: vec![], default_target: Some(to) };
             listener.routes.insert((host.to_owned(), "/".to_owned()), route);
         }
         assert_eq!(

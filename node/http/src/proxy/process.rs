@@ -22,7 +22,7 @@ const HAPROXY_BINARY: &str = "haproxy";
 const HAPROXY_DIRECTORY: &str = "/usr/sbin";
 /// The users that HAProxy may run as, in order of preference. The HAProxy package creates the
 /// first.
-const RUN_AS_USERS: [&str; 2] = ["haproxy", "nobody"];
+const HAPROXY_USER_CANDIDATES: [&str; 2] = ["haproxy", "nobody"];
 /// Maximum time to wait for the last log lines of a process that has exited.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of alerts that are kept for each process.
@@ -35,7 +35,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// # Errors
 /// Fails if memory or file descriptors are exhausted.
-pub fn memory_file(name: &str, text: &str) -> io::Result<OwnedFd> {
+pub fn create_in_memory_file(name: &str, text: &str) -> io::Result<OwnedFd> {
     let fd = memfd_create(name, MFdFlags::MFD_CLOEXEC)?;
     let mut file = File::from(fd);
     file.write_all(text.as_bytes())?;
@@ -80,8 +80,8 @@ impl HaproxyAlert {
 /// # Errors
 /// Returns a message if the check times out, crashes, or fails without an alert.
 pub fn check_config(config: &str, files: &[&OwnedFd]) -> Result<Vec<HaproxyAlert>, String> {
-    let started =
-        memory_file("komainu-proxy", config).and_then(|file| HaproxyProcess::start(&file, files, true));
+    let started = create_in_memory_file("komainu-proxy", config)
+        .and_then(|file| HaproxyProcess::start(&file, files, true));
     let mut process = match started {
         Ok(process) => process,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {
@@ -229,7 +229,7 @@ pub fn find_haproxy_binary() -> Option<PathBuf> {
 }
 
 fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: bool) -> io::Result<Child> {
-    let user = if nix::unistd::geteuid().is_root() { run_as_user_ids()? } else { None };
+    let user = if nix::unistd::geteuid().is_root() { haproxy_uid_and_gid()? } else { None };
     let fds: Vec<RawFd> = inherited.iter().chain([&config]).map(|fd| fd.as_raw_fd()).collect();
     let ruleset = Ruleset::new(program)?;
     let mut command = Command::new(program);
@@ -282,8 +282,8 @@ fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: b
 ///
 /// # Errors
 /// Fails if neither `haproxy` nor `nobody` exists.
-pub fn run_as_user_ids() -> io::Result<Option<(libc::uid_t, libc::gid_t)>> {
-    for name in RUN_AS_USERS {
+pub fn haproxy_uid_and_gid() -> io::Result<Option<(libc::uid_t, libc::gid_t)>> {
+    for name in HAPROXY_USER_CANDIDATES {
         if let Some(user) = User::from_name(name)? {
             return Ok(Some((user.uid.as_raw(), user.gid.as_raw())));
         }

@@ -158,15 +158,17 @@ struct HeaderRoute<'a> {
 /// [`HeaderRoute`].
 #[derive(Default)]
 struct HeaderRoutes<'a> {
-    route_numbers: BTreeMap<HeaderRoute<'a>, usize>,
+    header_route_indexes: BTreeMap<HeaderRoute<'a>, usize>,
     /// The index of the [`HeaderRoute`] for each host and path.
-    route_number_by_host_path: BTreeMap<&'a (String, String), usize>,
+    route_index_by_host_path: BTreeMap<&'a (String, String), usize>,
 }
 
 impl<'a> HeaderRoutes<'a> {
     fn from_listener(listener: &'a Listener) -> HeaderRoutes<'a> {
         let mut choices = HeaderRoutes::default();
-        for (at, _) in listener.routes.iter().filter(|(_, route)| !route.targets_by_header_match.is_empty()) {
+        for (at, _) in
+            listener.routes.iter().filter(|(_, route)| !route.header_based_route_targets.is_empty())
+        {
             let (host, path) = (&at.0, canonical_path(&at.1));
             let of_host = listener.routes.range((host.clone(), String::new())..);
             // A request without the header continues to the routes of shorter prefixes.
@@ -185,16 +187,16 @@ impl<'a> HeaderRoutes<'a> {
             for (_, route) in paths {
                 choice
                     .header_targets
-                    .extend(route.targets_by_header_match.iter().map(|(header, to)| (header, to)));
+                    .extend(route.header_based_route_targets.iter().map(|(header, to)| (header, to)));
                 choice.default_target = route.default_target.as_ref();
                 if choice.default_target.is_some() {
                     break;
                 }
             }
-            let next = choices.route_numbers.len();
+            let next = choices.header_route_indexes.len();
             choices
-                .route_number_by_host_path
-                .insert(at, *choices.route_numbers.entry(choice).or_insert(next));
+                .route_index_by_host_path
+                .insert(at, *choices.header_route_indexes.entry(choice).or_insert(next));
         }
         choices
     }
@@ -202,7 +204,7 @@ impl<'a> HeaderRoutes<'a> {
     /// Returns all header conditions that the listener's routes use. A condition's index in this
     /// set is the number of its HAProxy ACL.
     fn header_match_conditions(&self) -> BTreeSet<&'a HeaderMatch> {
-        self.route_numbers
+        self.header_route_indexes
             .keys()
             .flat_map(|choice| choice.header_targets.iter().map(|(header, _)| *header))
             .collect()
@@ -214,7 +216,7 @@ impl<'a> HeaderRoutes<'a> {
         let headers: BTreeMap<&HeaderMatch, usize> =
             self.header_match_conditions().into_iter().zip(0..).collect();
         for (choice, number) in
-            self.route_numbers.iter().filter(|(choice, _)| choice.host_match == host_match)
+            self.header_route_indexes.iter().filter(|(choice, _)| choice.host_match == host_match)
         {
             let chosen = format!("{{ var(txn.to) -m str choice:{number} }}");
             let to = |to: &RouteTarget| quote(&format!("str({})", target_name(to)));
@@ -243,7 +245,7 @@ pub fn render_routing_map(listener: &Listener) -> String {
         // A slash separates the host from the path in the map key. This is safe because a validated
         // host name contains no slash.
         let key = format!("{host}/{}", canonical_path(path));
-        let to = match (choices.route_number_by_host_path.get(at), &route.default_target) {
+        let to = match (choices.route_index_by_host_path.get(at), &route.default_target) {
             (Some(number), _) => format!("choice:{number}"),
             (None, Some(to)) => target_name(to),
             (None, None) => continue,
@@ -334,8 +336,8 @@ mod tests {
         let mut listener = Listener::default();
         for host in ["a.example", "b.example", "*"] {
             for (path, route) in [
-                ("/", Route { targets_by_header_match: vec![], default_target: Some(to("shop")) }),
-                ("/api", Route { targets_by_header_match: vec![beta.clone()], default_target: None }),
+                ("/", Route { header_based_route_targets: vec![], default_target: Some(to("shop")) }),
+                ("/api", Route { header_based_route_targets: vec![beta.clone()], default_target: None }),
             ] {
                 listener.routes.insert((host.to_owned(), path.to_owned()), route);
             }
@@ -346,13 +348,13 @@ mod tests {
         }
         let choices = HeaderRoutes::from_listener(&listener);
         assert_eq!(
-            choices.route_numbers.len(),
+            choices.header_route_indexes.len(),
             2,
             "expected one choice for both hosts and one for the default"
         );
         assert!(
             choices
-                .route_numbers
+                .header_route_indexes
                 .keys()
                 .all(|c| c.header_targets.len() == 1 && c.default_target == Some(&to("shop")))
         );

@@ -104,7 +104,7 @@ pub fn update_map(
 /// a reload, and does not exit until it is closed. Such a process accepts no new connection, so the
 /// session must stay usable after a timeout.
 #[derive(Debug)]
-pub(super) struct CliSession {
+pub(super) struct RuntimeApiSession {
     stream: UnixStream,
     /// The incomplete response to the last command. `None` if no response is outstanding.
     partial_response: Option<Vec<u8>>,
@@ -115,18 +115,18 @@ pub(super) struct CliSession {
 /// The prompt that ends every response in interactive mode.
 const PROMPT: &[u8] = b"\n> ";
 
-impl CliSession {
+impl RuntimeApiSession {
     /// Returns a session on a connection that has no response outstanding.
-    pub(super) fn new(stream: UnixStream) -> CliSession {
-        CliSession { stream, partial_response: None, failing_since: None }
+    pub(super) fn new(stream: UnixStream) -> RuntimeApiSession {
+        RuntimeApiSession { stream, partial_response: None, failing_since: None }
     }
 
     /// Connects and enters interactive mode.
     ///
     /// # Errors
     /// Fails if the process does not respond.
-    pub(super) fn open(socket: &Path) -> io::Result<CliSession> {
-        let mut session = CliSession::new(connect(socket)?);
+    pub(super) fn open(socket: &Path) -> io::Result<RuntimeApiSession> {
+        let mut session = RuntimeApiSession::new(connect(socket)?);
         session.query("prompt")?;
         Ok(session)
     }
@@ -159,7 +159,7 @@ impl CliSession {
             return Ok(());
         }
         self.stream.set_nonblocking(true)?;
-        let result = self.read_more();
+        let result = self.read_next_response_bytes();
         self.stream.set_nonblocking(false)?;
         result?;
         self.read_response().map(drop)
@@ -171,11 +171,11 @@ impl CliSession {
             if let Some(response) = self.partial_response.take_if(|response| response.ends_with(PROMPT)) {
                 return Ok(String::from_utf8_lossy(&response[..response.len() - PROMPT.len()]).into_owned());
             }
-            self.read_more()?;
+            self.read_next_response_bytes()?;
         }
     }
 
-    fn read_more(&mut self) -> io::Result<()> {
+    fn read_next_response_bytes(&mut self) -> io::Result<()> {
         let mut buffer = [0; 16384];
         match self.stream.read(&mut buffer) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -228,7 +228,7 @@ mod tests {
     fn session_skips_a_late_response_and_sends_nothing_before_it() {
         let (stream, mut process) = UnixStream::pair().unwrap();
         stream.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
-        let mut session = CliSession::new(stream);
+        let mut session = RuntimeApiSession::new(stream);
         process.write_all(b"late\n").unwrap();
         assert_eq!(session.query("first").unwrap_err().to_string(), "timed out after 2 s");
 

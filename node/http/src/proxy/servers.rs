@@ -49,10 +49,10 @@ pub struct HaproxyServer {
 pub type HaproxyServers = BTreeMap<(String, String), HaproxyServer>;
 
 /// A set of backends, each identified by its service name and backend name.
-pub type BackendNames = BTreeSet<(String, String)>;
+pub type ServiceAndBackendNameSet = BTreeSet<(String, String)>;
 
 /// Returns the HAProxy servers of any configuration, even one that has not been applied.
-pub fn servers_from_document(document: &Document) -> HaproxyServers {
+pub fn haproxy_servers_from_config(document: &Document) -> HaproxyServers {
     let proxied = document.services.iter().filter(|s| s.mode.is_proxied());
     proxied
         .flat_map(|service| servers_from_service(service, service.backends.iter().map(|b| (b, Some(1)))))
@@ -79,7 +79,7 @@ pub fn servers_from_state(state: &State) -> HaproxyServers {
 /// Disables the HAProxy servers in `failing`, unless that would leave their service without a
 /// server for new clients. The active backend of an `active_backup` service is therefore never
 /// disabled.
-pub(super) fn disable_failing_servers(servers: &mut HaproxyServers, failing: &BackendNames) {
+pub(super) fn disable_failing_servers(servers: &mut HaproxyServers, failing: &ServiceAndBackendNameSet) {
     if failing.is_empty() {
         return;
     }
@@ -140,7 +140,7 @@ fn weight_scaling_fraction(service: &ServiceState) -> (u32, u32) {
 
 /// The paths of the optional files of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PoolPaths {
+pub struct BackendSectionFilePaths {
     /// The response for clients while no backend is available.
     pub sorry_page: Option<String>,
     /// The CA certificates that the backends' certificates must chain to.
@@ -153,12 +153,18 @@ pub struct PoolPaths {
 }
 
 /// Writes the `server` lines of a pool.
-pub fn render(out: &mut String, pool: &Pool, locations: &PoolPaths, servers: &HaproxyServers) {
+pub fn render(out: &mut String, pool: &Pool, locations: &BackendSectionFilePaths, servers: &HaproxyServers) {
     let options: String =
         server_options(pool, locations).iter().map(|option| format!(" {}", quote(option))).collect();
     let own = servers.range((pool.name.clone(), String::new())..).take_while(|((of, _), _)| *of == pool.name);
     for ((_, name), server) in own {
-        let _ = write!(out, "  server {} {}{}{options}", quote(name), server.address, id_option(server));
+        let _ = write!(
+            out,
+            "  server {} {}{}{options}",
+            quote(name),
+            server.address,
+            format_server_id_option(server)
+        );
         let _ = match server.weight {
             Some(weight) => writeln!(out, " weight {weight}"),
             None => writeln!(out, " disabled"),
@@ -166,12 +172,12 @@ pub fn render(out: &mut String, pool: &Pool, locations: &PoolPaths, servers: &Ha
     }
 }
 
-fn id_option(server: &HaproxyServer) -> String {
+fn format_server_id_option(server: &HaproxyServer) -> String {
     server.hash_ring_id.map(|ring_id| format!(" id {ring_id}")).unwrap_or_default()
 }
 
 /// Returns the options that follow the address in each `server` line of a service.
-fn server_options(pool: &Pool, locations: &PoolPaths) -> Vec<String> {
+fn server_options(pool: &Pool, locations: &BackendSectionFilePaths) -> Vec<String> {
     let http = &pool.proxy_settings;
     // Without these options, HAProxy 2.6 does not reuse connections to a server that was added at
     // run time.
@@ -226,11 +232,12 @@ impl RuntimeServers {
     /// Returns the state of a process that was started with `servers`.
     pub(super) fn new(
         model: &HaproxyConfigModel,
-        locations: &[PoolPaths],
+        locations: &[BackendSectionFilePaths],
         servers: &Arc<HaproxyServers>,
     ) -> RuntimeServers {
-        let options =
-            |(pool, locations): (&Pool, &PoolPaths)| (pool.name.clone(), server_options(pool, locations));
+        let options = |(pool, locations): (&Pool, &BackendSectionFilePaths)| {
+            (pool.name.clone(), server_options(pool, locations))
+        };
         let active_backup = model.pools.iter().filter(|pool| pool.scheduler == Scheduler::ActiveBackup);
         RuntimeServers {
             active_backup_services: active_backup.map(|pool| pool.name.clone()).collect(),
@@ -299,7 +306,7 @@ impl RuntimeServers {
             commands.push(format!(
                 "add server service:{service}/{name} {}{} {options}",
                 server.address,
-                id_option(server)
+                format_server_id_option(server)
             ));
         }
         Ok(commands)
@@ -458,7 +465,10 @@ mod tests {
             (name("web", "a"), server(1)),
             (name("web", "b"), server(1)),
         ]);
-        disable_failing_servers(&mut servers, &BackendNames::from([name("db", "active"), name("web", "a")]));
+        disable_failing_servers(
+            &mut servers,
+            &ServiceAndBackendNameSet::from([name("db", "active"), name("web", "a")]),
+        );
         let weights: Vec<Option<u32>> = servers.values().map(|server| server.weight).collect();
         assert_eq!(weights, [Some(1), Some(0), None, Some(1)]);
     }
@@ -514,7 +524,7 @@ mod tests {
         let locations = |names: &[&str]| -> Vec<Option<u32>> {
             let servers: Vec<_> = names.iter().map(|name| (*name, "")).collect();
             let servers =
-                servers_from_document(&document_with_backends("scheduler = \"source_ip\"", &servers));
+                haproxy_servers_from_config(&document_with_backends("scheduler = \"source_ip\"", &servers));
             names.iter().map(|name| servers[&("a".to_owned(), (*name).to_owned())].hash_ring_id).collect()
         };
         assert_eq!(locations(&["app-7"]), [Some(20_525)]);

@@ -109,7 +109,7 @@ pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64
 /// Returns the `crt-list` for a listener whose hosts have different TLS settings. `options` maps
 /// each host name or wildcard to its settings. The per-host lines come first, followed by the
 /// shared `crt-list` text in `listed`.
-pub fn render_list_with_options(
+pub fn render_per_host_crt_list(
     offered: &[CandidateCertificate<'_>],
     listed: &str,
     options: &BTreeMap<String, String>,

@@ -16,11 +16,11 @@ use komainu_cluster::state::State;
 use komainu_packet::lane::BackendCounters;
 
 use self::sessions::SessionFilter;
-use super::runtime_api::CliSession;
+use super::runtime_api::RuntimeApiSession;
 use super::stick_table::PersistenceStore;
 
 /// A service name and a backend name. An empty backend name stands for [`PROXY_PSEUDO_BACKEND_ID`].
-pub(super) type ServerKey = (String, String);
+pub(super) type ServiceAndBackendName = (String, String);
 
 /// The pseudo backend ID for responses that the proxy generated itself, and for requests in the
 /// queue of the service.
@@ -89,15 +89,15 @@ struct ProcessRegistry {
     /// The Raft log index of the cluster state whose backends the newest HAProxy process uses.
     applied_raft_index: u64,
     /// The totals of all processes that have exited, for backends that still exist.
-    exited_process_totals: BTreeMap<ServerKey, BackendStatistics>,
+    exited_process_totals: BTreeMap<ServiceAndBackendName, BackendStatistics>,
 }
 
 #[derive(Debug)]
 struct ReplacedProcess {
     pid: u32,
-    runtime_api_session: CliSession,
+    runtime_api_session: RuntimeApiSession,
     /// The statistics from the last poll.
-    last_statistics: Vec<(ServerKey, BackendStatistics)>,
+    last_statistics: Vec<(ServiceAndBackendName, BackendStatistics)>,
     /// The filters that select which client sessions this old HAProxy process must still close. The
     /// list stays short, because the process is killed once it has been unresponsive for
     /// [`MAX_UNRESPONSIVE_TIME`].
@@ -135,7 +135,7 @@ impl ProxyStatistics {
     ) -> io::Result<()> {
         let socket = lock(&self.process_registry).newest_runtime_api_socket.clone();
         let open = |(socket, pid): (PathBuf, u32)| -> io::Result<ReplacedProcess> {
-            let mut session = CliSession::open(&socket)?;
+            let mut session = RuntimeApiSession::open(&socket)?;
             let last = query_statistics(&mut session).unwrap_or_default();
             Ok(ReplacedProcess {
                 pid,
@@ -220,7 +220,7 @@ impl ProxyStatistics {
     }
 
     /// Adds the final statistics of a process to the totals.
-    fn add_final_statistics(&self, last: Vec<(ServerKey, BackendStatistics)>) {
+    fn add_final_statistics(&self, last: Vec<(ServiceAndBackendName, BackendStatistics)>) {
         let mut known = lock(&self.process_registry);
         for (name, counts) in last {
             add_backend_totals(known.exited_process_totals.entry(name).or_default(), &counts);
@@ -259,14 +259,15 @@ impl ProxyStatistics {
         numbered.chain(own).collect()
     }
 
-    fn poll_all_processes(&self) -> BTreeMap<ServerKey, BackendStatistics> {
+    fn poll_all_processes(&self) -> BTreeMap<ServiceAndBackendName, BackendStatistics> {
         loop {
             let (newest, replaced) = {
                 let known = lock(&self.process_registry);
                 (known.newest_runtime_api_socket.clone(), known.process_replacement_count)
             };
             // No lock is held here, because a hung process would block all other callers.
-            let new = newest.and_then(|socket| query_statistics(&mut CliSession::open(&socket).ok()?).ok());
+            let new =
+                newest.and_then(|socket| query_statistics(&mut RuntimeApiSession::open(&socket).ok()?).ok());
             // Hold this lock until `exited_process_totals` has been read. Otherwise a process that
             // exits meanwhile would be counted twice.
             let mut old = lock(&self.replaced_processes);
@@ -331,14 +332,16 @@ fn add_backend_totals(to: &mut BackendStatistics, of: &BackendStatistics) {
     }
 }
 
-fn query_statistics(process: &mut CliSession) -> io::Result<Vec<(ServerKey, BackendStatistics)>> {
+fn query_statistics(
+    process: &mut RuntimeApiSession,
+) -> io::Result<Vec<(ServiceAndBackendName, BackendStatistics)>> {
     // The type mask 6 selects servers (4) and HAProxy backends (2).
     Ok(parse_show_stat(&process.query("show stat -1 6 -1")?))
 }
 
 /// Parses the CSV output of `show stat`, whose first line names the columns (HAProxy's management
 /// guide, section 9.1).
-fn parse_show_stat(text: &str) -> Vec<(ServerKey, BackendStatistics)> {
+fn parse_show_stat(text: &str) -> Vec<(ServiceAndBackendName, BackendStatistics)> {
     let mut lines = text.lines();
     let names: Vec<&str> = lines.next().unwrap_or_default().trim_start_matches("# ").split(',').collect();
     let at = |name: &str| names.iter().position(|n| *n == name).unwrap_or(usize::MAX);
@@ -456,7 +459,7 @@ mod tests {
             let counted = ProxyStatistics::default();
             lock(&counted.replaced_processes).push(ReplacedProcess {
                 pid: 7,
-                runtime_api_session: CliSession::new(stream),
+                runtime_api_session: RuntimeApiSession::new(stream),
                 last_statistics: last,
                 sessions_to_close: Vec::new(),
             });

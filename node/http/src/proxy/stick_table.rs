@@ -21,7 +21,7 @@ pub use self::store::PersistenceStore;
 pub(super) use self::sync::StickTableSync;
 use super::model::Pool;
 use super::quote::quote;
-use super::servers::PoolPaths;
+use super::servers::BackendSectionFilePaths;
 
 /// Maximum number of clients in the stick table of one service. A full table drops the entries that
 /// expire first.
@@ -73,7 +73,12 @@ pub(super) fn render_table(out: &mut String, pool: &Pool) {
 
 /// Writes the backend rules of a service with persistence. `rule_set` is `http-request` or
 /// `tcp-request content`.
-pub(super) fn render_stick_rules(out: &mut String, pool: &Pool, rule_set: &str, locations: &PoolPaths) {
+pub(super) fn render_stick_rules(
+    out: &mut String,
+    pool: &Pool,
+    rule_set: &str,
+    locations: &BackendSectionFilePaths,
+) {
     let Some(SourcePersistence { client_prefix_lengths: (v4, v6), .. }) = &pool.persistence else { return };
     let (client, table) = (format!("src,ipmask({v4},{v6})"), quote(&table_name(&pool.name)));
     // A tracked stick table entry does not expire while its connection is open.

@@ -38,7 +38,7 @@ use super::network::ProxyNetwork;
 use super::passthrough::InterFrontendSocket;
 use super::process::HaproxyProcess;
 use super::runtime_certificates::{self, RuntimeCertificates};
-use super::servers::{self, BackendNames, HaproxyServers, RuntimeServers};
+use super::servers::{self, HaproxyServers, RuntimeServers, ServiceAndBackendNameSet};
 use super::statistics::ProxyStatistics;
 use super::stick_table::StickTableSync;
 use super::upgrade_detection::HaproxyBinarySnapshot;
@@ -86,7 +86,7 @@ type CrashLog = Arc<Mutex<Vec<(Instant, String)>>>;
 type UnservedCertificates = Arc<Mutex<Vec<(String, String)>>>;
 
 /// The backends that are up, but fail this node's own health checks.
-type FailingBackends = Arc<Mutex<BackendNames>>;
+type FailingBackends = Arc<Mutex<ServiceAndBackendNameSet>>;
 
 /// The state of the supervisor thread.
 struct SupervisorThread {
@@ -134,7 +134,7 @@ struct DesiredState {
     services: Vec<Arc<ServiceState>>,
     certificates: Vec<Arc<Certificate>>,
     /// The backends that were failing this node's own health checks when `servers` was computed.
-    failing_backends: BackendNames,
+    failing_backends: ServiceAndBackendNameSet,
     config_model: Arc<HaproxyConfigModel>,
     servers: Arc<HaproxyServers>,
 }
@@ -222,12 +222,12 @@ impl ProxySupervisor {
 
     /// Sets the backends that are up but fail this node's own health checks. The proxy avoids them
     /// while their service has another backend.
-    pub fn set_failing_backends(&self, backends: BackendNames) {
+    pub fn set_failing_backends(&self, backends: ServiceAndBackendNameSet) {
         *self.failing_backends.lock().unwrap_or_else(PoisonError::into_inner) = backends;
     }
 
     /// Returns a warning while this node cannot serve the proxied services.
-    pub fn error_warning(&self) -> Option<Warning> {
+    pub fn proxy_failure_warning(&self) -> Option<Warning> {
         let reason = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         Some(Warning::ProxyFailed { reason })
     }

@@ -19,7 +19,7 @@ const MIN_ABSENCE_BEFORE_REMOVAL: Duration = Duration::from_secs(9);
 /// Some name servers return a rotating subset of a name's addresses. An address then counts as
 /// removed once it is missing from this many different responses. If each response has 3 of 10
 /// addresses, the chance of a false removal is about one in a million.
-const ROUND_ROBIN_MISSES_UNTIL_REMOVAL: u32 = 40;
+const ROTATING_DNS_MISSES_UNTIL_REMOVAL: u32 = 40;
 /// Some name servers return a rotating subset of a name's addresses. An address that stays missing
 /// for this long counts as removed, regardless of the number of responses.
 const ROUND_ROBIN_REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -97,7 +97,7 @@ impl DnsResponseHistory {
         let absent_for = now.duration_since(absence.missing_since);
         let is_rotating =
             self.last_record_rotation_times[0].is_some_and(|at| now.duration_since(at) < HISTORY_RETENTION);
-        let may_be_chance = absence.changed_response_count < ROUND_ROBIN_MISSES_UNTIL_REMOVAL
+        let may_be_chance = absence.changed_response_count < ROTATING_DNS_MISSES_UNTIL_REMOVAL
             && absent_for < ROUND_ROBIN_REMOVAL_TIMEOUT;
         absence.missed_lookup_rounds < MISSED_LOOKUPS_BEFORE_REMOVAL
             || absent_for < MIN_ABSENCE_BEFORE_REMOVAL

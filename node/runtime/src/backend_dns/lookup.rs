@@ -43,7 +43,7 @@ pub(super) enum DnsSource {
 
 /// The responses for one DNS name in one refresh round. There is at least one.
 #[derive(Debug, Default)]
-pub(super) struct SampledResponses {
+pub(super) struct DnsRoundResponses {
     pub(super) responses: Vec<RecordsByEndpoint>,
     pub(super) srv_target_addresses: SrvTargetAddresses,
 }
@@ -103,8 +103,8 @@ pub(super) async fn sample_dns_responses(
     source: &DnsSource,
     in_use: &BTreeSet<SocketAddr>,
     known_targets: &SrvTargetAddresses,
-) -> Result<SampledResponses, String> {
-    let (started, mut samples, mut seen) = (Instant::now(), SampledResponses::default(), BTreeSet::new());
+) -> Result<DnsRoundResponses, String> {
+    let (started, mut samples, mut seen) = (Instant::now(), DnsRoundResponses::default(), BTreeSet::new());
     loop {
         let records = match source {
             DnsSource::Host(name, port) => {

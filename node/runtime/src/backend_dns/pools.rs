@@ -11,7 +11,7 @@ use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameState, DnsNameStates,
 
 /// Returns each service that discovers backends through DNS, with its `backend_dns` both as text
 /// and parsed.
-fn services_with_pools(state: &State) -> impl Iterator<Item = (&ServiceState, &String, DnsSource)> {
+fn services_with_dns_discovery(state: &State) -> impl Iterator<Item = (&ServiceState, &String, DnsSource)> {
     state.services.iter().filter(|service| !service.is_further).filter_map(|service| {
         let name = service.config.backend_dns.as_ref()?;
         let source = match PoolName::parse(name).ok()? {
@@ -24,19 +24,19 @@ fn services_with_pools(state: &State) -> impl Iterator<Item = (&ServiceState, &S
 
 /// Adds the endpoints of the backends that were discovered through DNS to `in_use`.
 pub(super) fn add_endpoints_in_use(state: &State, in_use: &mut EndpointsInUse) {
-    for (service, _, source) in services_with_pools(state) {
+    for (service, _, source) in services_with_dns_discovery(state) {
         in_use.entry(source).or_default().extend(service.pool_records().iter().map(|record| record.endpoint));
     }
 }
 
 /// Finds the services whose discovered backends no longer match the DNS records.
-pub(super) fn find_changed_pools(
+pub(super) fn find_changed_dns_pools(
     state: &State,
     names: &DnsNameStates,
     now: Instant,
     findings: &mut BackendDnsDiff,
 ) {
-    for (service, name, source) in services_with_pools(state) {
+    for (service, name, source) in services_with_dns_discovery(state) {
         let Some(known) = names.get(&source) else { continue };
         let unresolved = |reason: String| Warning::BackendPoolUnresolved {
             service: service.config.name.clone(),
@@ -75,7 +75,7 @@ fn desired_pool_records(
         records
             .extend(record.filter(|record| known.history.is_in_grace_period(record.endpoint, is_down, now)));
     }
-    let selection = state.select_pool_records(service, &records);
+    let selection = state.select_usable_dns_records(service, &records);
     let (service_name, name) = (service.config.name.clone(), name.to_owned());
     if let Some((endpoint, reason)) = selection.rejected_endpoints.first_key_value() {
         let address = if endpoint.port() == 0 { endpoint.ip().to_string() } else { endpoint.to_string() };

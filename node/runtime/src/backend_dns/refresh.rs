@@ -83,11 +83,11 @@ impl BackendResolver {
             let mut in_use = EndpointsInUse::new();
             address_changes::add_endpoints_in_use(&state, &mut in_use);
             pools::add_endpoints_in_use(&state, &mut in_use);
-            refresh_names(&mut names, in_use).await;
+            refresh_dns_names(&mut names, in_use).await;
 
             let (mut findings, now) = (BackendDnsDiff::default(), Instant::now());
             address_changes::find_backends_with_stale_address(&state, &names, now, &mut findings);
-            pools::find_changed_pools(&state, &names, now, &mut findings);
+            pools::find_changed_dns_pools(&state, &names, now, &mut findings);
             let BackendDnsDiff { backend_updates: updates, mut warnings } = findings;
             if !updates.is_empty() {
                 let view = views.borrow().clone();
@@ -95,7 +95,7 @@ impl BackendResolver {
             }
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = warnings.into_iter().collect();
 
-            let wait = wait_for_new_pools(&mut views, &state);
+            let wait = wait_for_backend_dns_change(&mut views, &state);
             if let Ok(Err(_)) = tokio::time::timeout(REFRESH_INTERVAL, wait).await {
                 return;
             }
@@ -104,7 +104,7 @@ impl BackendResolver {
 }
 
 /// Looks up the DNS names that are in use, and forgets all others.
-async fn refresh_names(names: &mut DnsNameStates, in_use: EndpointsInUse) {
+async fn refresh_dns_names(names: &mut DnsNameStates, in_use: EndpointsInUse) {
     names.retain(|source, _| in_use.contains_key(source));
     let mut jobs = Vec::new();
     for (source, endpoints) in in_use {
@@ -180,17 +180,19 @@ async fn query_peer_warnings(cluster: &ClusterHandle, node: NodeId) -> Option<BT
 ///
 /// # Errors
 /// Fails when the cluster layer has stopped.
-async fn wait_for_new_pools(
+async fn wait_for_backend_dns_change(
     views: &mut watch::Receiver<Arc<ClusterView>>,
     state: &State,
 ) -> Result<(), watch::error::RecvError> {
-    fn pool_names(state: &State) -> impl Iterator<Item = (ServiceId, &String)> {
+    fn backend_dns_settings(state: &State) -> impl Iterator<Item = (ServiceId, &String)> {
         state.services.iter().filter_map(|s| Some((s.id, s.config.backend_dns.as_ref()?)))
     }
     let mut revision = state.revision;
     loop {
         let view = views.borrow_and_update().clone();
-        if view.state.revision != revision && !pool_names(&view.state).eq(pool_names(state)) {
+        if view.state.revision != revision
+            && !backend_dns_settings(&view.state).eq(backend_dns_settings(state))
+        {
             return Ok(());
         }
         revision = view.state.revision;

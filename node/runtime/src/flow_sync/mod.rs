@@ -76,7 +76,7 @@ impl FlowSync {
             stop_requested: AtomicBool::new(false),
             peer_statuses: Mutex::default(),
             synced_standbys: Default::default(),
-            synced_source_nodes: Default::default(),
+            fully_received_peer_ids: Default::default(),
             synced_groups: ArcSwap::default(),
             totals: FlowSyncTotals::default(),
         });
@@ -108,8 +108,8 @@ impl FlowSync {
 
     /// Returns the peers that have sent this node a full copy of their tracked connections, except
     /// for updates in flight. This covers the VIP groups that each peer forwards. Never blocks.
-    pub fn nodes_fully_synced_from(&self) -> Vec<NodeId> {
-        load_node_ids(&self.shared_state.synced_source_nodes)
+    pub fn peers_that_sent_all_flows(&self) -> Vec<NodeId> {
+        load_node_ids(&self.shared_state.fully_received_peer_ids)
     }
 
     /// Returns the groups whose flows this node has received in full, each with its epoch. Never

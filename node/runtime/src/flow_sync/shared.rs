@@ -47,7 +47,7 @@ pub(super) struct FlowSyncShared {
     /// are atomics, because the heartbeat thread reads them and must never wait for a lock.
     pub(super) synced_standbys: [AtomicU64; MAX_MEMBERS],
     /// The IDs of the peers that have sent all their flows to this node. Unused slots hold 0.
-    pub(super) synced_source_nodes: [AtomicU64; MAX_MEMBERS],
+    pub(super) fully_received_peer_ids: [AtomicU64; MAX_MEMBERS],
     /// The groups whose flows this node has received in full. The heartbeat thread reads this too.
     pub(super) synced_groups: ArcSwap<Vec<GroupOwnership>>,
     pub(super) totals: FlowSyncTotals,

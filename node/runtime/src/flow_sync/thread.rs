@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use komainu_cluster::encryption::{MessageCipher, MessageKind, ReplayGuard};
 use komainu_cluster::flowsync::{
-    AckReport, BATCH_DELAY, Change, DataDatagram, FlowExchange, FlowSyncKey, FlowSyncRecord, GroupOwnership,
-    ReceivedChanges, SnatBinding, SyncBarrier, SyncStep, SyncUrgency, URGENT_BATCH_DELAY,
+    AckReport, BATCH_DELAY, Change, DataDatagram, FlowSyncKey, FlowSyncRecord, FlowSyncStateMachine,
+    GroupOwnership, ReceivedChanges, SnatBinding, SyncBarrier, SyncStep, SyncUrgency, URGENT_BATCH_DELAY,
     ack_report_associated_data, flow_datagram_associated_data,
 };
 use komainu_cluster::shell::ClusterView;
@@ -48,12 +48,12 @@ pub(super) struct SyncWorker {
     cluster_view_rx: watch::Receiver<Arc<ClusterView>>,
     shared_state: Arc<FlowSyncShared>,
     requests_rx: Receiver<TableInstallerRequest>,
-    flow_exchange: FlowExchange,
+    flow_exchange: FlowSyncStateMachine,
     peer_addresses: BTreeMap<NodeId, SocketAddr>,
     /// The group of each service, by service ID.
     group_by_service: HashMap<u32, GroupId>,
     owned_groups: Vec<GroupOwnership>,
-    pending_flushes: Vec<(SyncBarrier, SyncSender<()>)>,
+    requests_awaiting_standby_acks: Vec<(SyncBarrier, SyncSender<()>)>,
     flow_updates: Vec<FlowUpdate>,
     /// The time of the latest flow update. The thread uses it, together with
     /// `last_urgent_update_at`, to batch updates instead of waking for each.
@@ -71,7 +71,7 @@ impl SyncWorker {
         shared: Arc<FlowSyncShared>,
         requests_rx: Receiver<TableInstallerRequest>,
     ) -> SyncWorker {
-        let exchange = FlowExchange::new(id, sealer.session_id());
+        let exchange = FlowSyncStateMachine::new(id, sealer.session_id());
         view.mark_changed();
         SyncWorker {
             own_node_id: id,
@@ -86,7 +86,7 @@ impl SyncWorker {
             peer_addresses: BTreeMap::new(),
             group_by_service: HashMap::new(),
             owned_groups: Vec::new(),
-            pending_flushes: Vec::new(),
+            requests_awaiting_standby_acks: Vec::new(),
             flow_updates: Vec::new(),
             last_update_at: None,
             last_urgent_update_at: None,
@@ -120,7 +120,7 @@ impl SyncWorker {
         self.flow_exchange.handle_timeout(now);
         self.transmit(now);
         let exchange = &self.flow_exchange;
-        self.pending_flushes.retain(|(moment, reply)| {
+        self.requests_awaiting_standby_acks.retain(|(moment, reply)| {
             let past = exchange.is_barrier_reached(moment);
             if past {
                 let _ = reply.try_send(());
@@ -133,7 +133,7 @@ impl SyncWorker {
             peers.iter().filter(|p| p.caught_up).map(|p| p.node),
         );
         store_node_ids(
-            &self.shared_state.synced_source_nodes,
+            &self.shared_state.fully_received_peer_ids,
             self.flow_exchange.fully_synced_source_peers(),
         );
         *self.shared_state.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner) = peers;
@@ -161,7 +161,7 @@ impl SyncWorker {
         self.peer_addresses =
             others.filter_map(|m| Some((m.node.id, flow_sync_address(m.node.address)?))).collect();
         self.flow_exchange.set_peers(self.peer_addresses.keys().copied(), now);
-        self.group_by_service = view.state.forwarded_services().map(|s| (s.id.0, s.group)).collect();
+        self.group_by_service = view.state.services_for_data_path().map(|s| (s.id.0, s.group)).collect();
         let active = view.state.groups.iter().filter(|g| g.config.all_active);
         self.flow_exchange.set_all_active_groups(active.map(|g| g.id));
     }
@@ -278,7 +278,7 @@ impl SyncWorker {
         while let Ok(request) = self.requests_rx.try_recv() {
             match request {
                 TableInstallerRequest::Flush(reply) => {
-                    self.pending_flushes.push((self.flow_exchange.create_barrier(), reply))
+                    self.requests_awaiting_standby_acks.push((self.flow_exchange.create_barrier(), reply))
                 }
                 TableInstallerRequest::WaitForImports(index, reply) => {
                     self.flow_exchange.set_installed_tables_log_index(index);

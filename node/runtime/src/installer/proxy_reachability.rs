@@ -16,7 +16,7 @@ use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{ServiceState, State};
 use komainu_packet::lane::LinkInfo;
 use komainu_packet::plan::{BackendPlan, ForwardingPlan};
-use komainu_packet::segment::SegmentProbe;
+use komainu_packet::segment::ArpNdpProber;
 use komainu_proto::domain::{Announce, GroupId, NodeId, Role};
 use komainu_proto::http::internal_proxy_address;
 use komainu_view::node_names::node_name;
@@ -41,7 +41,7 @@ pub(super) struct UnreachableProxies {
     nodes: BTreeSet<NodeId>,
     /// The balancers whose proxies cannot reach any backend of a service, each with the VIP group
     /// ([`find_proxies_without_backends`]).
-    without_backends: BTreeSet<(GroupId, NodeId)>,
+    proxies_reaching_no_backend: BTreeSet<(GroupId, NodeId)>,
 }
 
 impl UnreachableProxies {
@@ -53,19 +53,22 @@ impl UnreachableProxies {
         for service in &mut plan.services {
             let Some(listener) = listeners.get(&service.id) else { continue };
             let address_of = |node: NodeId| listener_proxy_address(listener, node);
-            let of_group = self.without_backends.iter().filter(|(group, _)| *group == listener.group);
+            let of_group =
+                self.proxies_reaching_no_backend.iter().filter(|(group, _)| *group == listener.group);
             let nodes = self.nodes.iter().chain(of_group.map(|(_, node)| node));
             let unreachable: Vec<IpAddr> = nodes.map(|node| address_of(*node)).collect();
             let own = address_of(own_node);
-            exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.weight);
-            exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.previous_maglev_weight);
+            exclude_proxies_from_maglev_table(&mut service.backends, own, &unreachable, |b| &mut b.weight);
+            exclude_proxies_from_maglev_table(&mut service.backends, own, &unreachable, |b| {
+                &mut b.previous_maglev_weight
+            });
         }
     }
 }
 
 /// Clears the weights of the unreachable proxies in one Maglev table. If that empties the table,
 /// this node's own proxy takes their place.
-fn exclude_from_table(
+fn exclude_proxies_from_maglev_table(
     proxies: &mut [BackendPlan],
     own: IpAddr,
     unreachable: &[IpAddr],
@@ -149,7 +152,7 @@ impl ProbeHistory {
 /// Returns the addresses that reply on a link, or `None` if the link cannot be probed.
 fn probe_link(link: &LinkInfo, addresses: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
     let own = link.mac.filter(|_| link.up)?;
-    match SegmentProbe::open(&link.name)
+    match ArpNdpProber::open(&link.name)
         .and_then(|probe| probe.resolve_mac_addresses(own, addresses, PROBE_TIMEOUT))
     {
         Ok(found) => Some(found.into_keys().collect()),
@@ -183,9 +186,10 @@ pub async fn run_proxy_probe_loop(
         let Some(listener) = listeners_of_routed_groups(state).next() else { continue };
         let mut excluded = UnreachableProxies::clone(&data_path.unreachable_proxies.load());
         excluded.own_node = Some(me);
-        let without_backends = find_proxies_without_backends(&view, &excluded.without_backends);
-        if without_backends != excluded.without_backends {
-            excluded.without_backends = without_backends;
+        let proxies_reaching_no_backend =
+            find_proxies_without_backends(&view, &excluded.proxies_reaching_no_backend);
+        if proxies_reaching_no_backend != excluded.proxies_reaching_no_backend {
+            excluded.proxies_reaching_no_backend = proxies_reaching_no_backend;
             install(excluded.clone());
         }
         let peers =
@@ -244,7 +248,9 @@ mod tests {
         };
         let mut proxies: Vec<BackendPlan> = (1..=3).zip(weights).map(proxy).collect();
         let unreachable: Vec<IpAddr> = unreachable.iter().copied().map(test_proxy_address).collect();
-        exclude_from_table(&mut proxies, test_proxy_address(1), &unreachable, |b| &mut b.weight);
+        exclude_proxies_from_maglev_table(&mut proxies, test_proxy_address(1), &unreachable, |b| {
+            &mut b.weight
+        });
         proxies.iter().map(|proxy| proxy.weight).collect()
     }
 

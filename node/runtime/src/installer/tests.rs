@@ -166,7 +166,7 @@ fn entry_without_table_changes_only_advances_the_index() {
     let index = fixture.apply_groups(&["a"]);
     fixture.submit();
     fixture.wait_for_installed_raft_index(index);
-    fixture.cluster_state.skip_empty_log_entry(index + 5);
+    fixture.cluster_state.advance_past_empty_log_entry(index + 5);
     fixture.submit();
     fixture.wait_for_installed_raft_index(index + 5);
     assert_eq!(fixture.installed_revisions(), [index]);
@@ -201,7 +201,7 @@ fn only_the_newest_queued_state_is_installed() {
 fn installation_is_delayed_unless_a_lease_needs_it() {
     let mut fixture = InstallerFixture::new();
     fixture.apply_groups(&["a"]);
-    let inbox = InstallerInbox::default();
+    let inbox = TableInstallQueue::default();
     let pause = Duration::from_millis(50);
     let next = |state: &State, pause: Duration| {
         inbox.lock().newest_cluster_state = Some(Arc::new(state.clone()));

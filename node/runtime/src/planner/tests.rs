@@ -184,7 +184,7 @@ fn added_backend_waits_for_its_check_and_removed_backend_stays_in_the_base_table
 fn advancing_the_log_index_changes_only_the_revision() {
     let mut world = ClusterStateFixture::with_all_backends_up();
     let before = build_forwarding_plan(&world.0).forwarding_plan;
-    world.0.skip_empty_log_entry(world.0.index + 1);
+    world.0.advance_past_empty_log_entry(world.0.index + 1);
     let after = build_forwarding_plan(&world.0).forwarding_plan;
     assert_eq!(after.revision, before.revision + 1);
     assert_eq!(ForwardingPlan { revision: before.revision, ..after }, before);

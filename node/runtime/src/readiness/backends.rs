@@ -9,14 +9,14 @@
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::ServiceState;
 use komainu_health::schedule::{CheckResultStreak, HealthChecker};
-use komainu_http::proxy::servers::BackendNames;
+use komainu_http::proxy::servers::ServiceAndBackendNameSet;
 use komainu_proto::domain::{AdminState, BackendId, Health};
 
 /// The number of consecutive equal results that decide whether a backend is reachable.
 const MIN_CONSECUTIVE_CHECK_RESULTS: u32 = 3;
 /// A backend counts as failing only on this node after `fall` plus this many failed health checks.
 /// The margin gives the owner time to mark the backend down if it fails for all balancers.
-const EXTRA_FAILED_CHECKS: u32 = 2;
+const FAILED_CHECKS_BEYOND_FALL: u32 = 2;
 
 /// Whether a node reaches at least one backend of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +45,14 @@ pub(super) fn service_reachability(
 
 /// Returns the backends of `all_active` groups that the owner considers up, but that fail this
 /// node's health checks.
-pub(super) fn find_locally_failing_backends(view: &ClusterView, checker: &HealthChecker) -> BackendNames {
-    let mut names = BackendNames::new();
+pub(super) fn find_locally_failing_backends(
+    view: &ClusterView,
+    checker: &HealthChecker,
+) -> ServiceAndBackendNameSet {
+    let mut names = ServiceAndBackendNameSet::new();
     for group in view.state.groups.iter().filter(|g| g.config.all_active && g.owner != Some(view.node.id)) {
         for service in view.state.services.iter().filter(|s| s.group == group.id && s.has_health_check()) {
-            let limit = service.config.health.fall.saturating_add(EXTRA_FAILED_CHECKS);
+            let limit = service.config.health.fall.saturating_add(FAILED_CHECKS_BEYOND_FALL);
             let failing = service.configured_backends().filter(|b| {
                 b.admin == AdminState::Enabled
                     && b.config.weight > 0

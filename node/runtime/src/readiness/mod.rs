@@ -30,7 +30,7 @@ use crate::networks::LocalSubnets;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// After measuring readiness, this node pauses for at least the measurement time multiplied by this
 /// factor. Even a very large configuration therefore uses at most a twentieth of a CPU.
-const IDLE_TO_MEASURE_TIME_RATIO: u32 = 19;
+const PAUSE_AFTER_MEASUREMENT_FACTOR: u32 = 19;
 /// The longest pause between readiness measurements.
 const MAX_MEASUREMENT_PAUSE: Duration = Duration::from_millis(400);
 
@@ -64,7 +64,7 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
         for group in &view.state.groups {
             let history = histories.entry(group.id).or_default();
             let now = history.reassess_readiness(&sources, &view, group, &subnets, Instant(began.0));
-            warnings.extend(history.failed_trial_warning(&view, group, Instant(began.0)));
+            warnings.extend(history.failed_to_serve_warning(&view, group, Instant(began.0)));
             let before = reported.as_ref().and_then(|r| r.unready_groups.get(&group.id)).copied();
             log_readiness_change(group, &before.unwrap_or_default(), &now);
             if now != GroupReadiness::default() {
@@ -81,7 +81,7 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
             }
             cluster.set_readiness(Arc::clone(reported.insert(Arc::new(readiness))));
         }
-        let pause = BootTime::now().since(began) * IDLE_TO_MEASURE_TIME_RATIO;
+        let pause = BootTime::now().since(began) * PAUSE_AFTER_MEASUREMENT_FACTOR;
         // End the pause early when the health of a tracked check changes, so that the VIP group can
         // move at once.
         let health_change = sources.tracked_checks.wait_for_health_change();
@@ -123,8 +123,8 @@ impl GroupReadinessState {
         }
         let reconfigurations = sources.routing_monitor.reconfigurations();
         if std::mem::replace(&mut self.routing_reconfigurations, reconfigurations) != reconfigurations {
-            self.readiness_tracker.allow_trial(ReadinessSignal::RouteIpv4, now);
-            self.readiness_tracker.allow_trial(ReadinessSignal::RouteIpv6, now);
+            self.readiness_tracker.end_backoff_for_retry(ReadinessSignal::RouteIpv4, now);
+            self.readiness_tracker.end_backoff_for_retry(ReadinessSignal::RouteIpv6, now);
         }
         let peer_track_problems = find_peers_failing_checks(view, group.id);
         if peer_track_problems != self.peers_failing_tracked_checks {
@@ -144,7 +144,12 @@ impl GroupReadinessState {
         readiness
     }
 
-    fn failed_trial_warning(&self, view: &ClusterView, group: &GroupState, now: Instant) -> Option<Warning> {
+    fn failed_to_serve_warning(
+        &self,
+        view: &ClusterView,
+        group: &GroupState,
+        now: Instant,
+    ) -> Option<Warning> {
         let (signals, backoff) = self.readiness_tracker.failed_trial(now)?;
         Some(Warning::NodeFailedToServe {
             node: node_name(view, view.node.id),

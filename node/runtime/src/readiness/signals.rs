@@ -62,13 +62,17 @@ impl ReadinessSources {
             true => group.config.track.len().max(1) as u32,
             false => 0,
         };
-        let mut measurements =
-            vec![self.measure_backends(&services), self.tracked_checks.count_failing_checks(group)];
+        let mut measurements = vec![
+            self.measure_backend_reachability(&services),
+            self.tracked_checks.count_failing_checks(group),
+        ];
         measurements.extend(self.measure_proxy(view, &services));
         measurements.extend(self.measure_owner_hook(group, &services));
         if group.config.announce == Announce::Route {
             measurements.extend(
-                [true, false].into_iter().filter_map(|ipv4| self.measure_route(view, group, &services, ipv4)),
+                [true, false]
+                    .into_iter()
+                    .filter_map(|ipv4| self.measure_route_announcement(view, group, &services, ipv4)),
             );
         } else if !self.owner_hook_progress.is_routed() {
             // The kernel needs a subnet on an interface to route the replies of local programs.
@@ -88,7 +92,7 @@ impl ReadinessSources {
         measurements
     }
 
-    fn measure_backends(&self, services: &[&ServiceState]) -> ReadinessMeasurement {
+    fn measure_backend_reachability(&self, services: &[&ServiceState]) -> ReadinessMeasurement {
         let mut measured = ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 0);
         for service in services {
             match service_reachability(service, |backend| self.health_checker.result_streak(backend)) {
@@ -111,7 +115,7 @@ impl ReadinessSources {
         if proxied == 0 || is_running {
             return None;
         }
-        Some(match self.proxy_supervisor.error_warning() {
+        Some(match self.proxy_supervisor.proxy_failure_warning() {
             Some(_) => ReadinessMeasurement {
                 grace_period: PROXY_DOWN_GRACE_PERIOD,
                 ..ReadinessMeasurement::with_failing_services(ReadinessSignal::Proxy, proxied)
@@ -147,7 +151,7 @@ impl ReadinessSources {
         )
     }
 
-    fn measure_route(
+    fn measure_route_announcement(
         &self,
         view: &ClusterView,
         group: &GroupState,

@@ -91,7 +91,7 @@ impl TrackedChecks {
                     proxy_protocol: false,
                     check_settings: tracked.check.clone(),
                     initial_health: Health::Unknown,
-                    is_owned_by_other_node: false,
+                    other_node_decides_health: false,
                 });
                 registry.check_ids_by_group_and_name.insert(key, id);
             }

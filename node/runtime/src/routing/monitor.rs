@@ -45,7 +45,7 @@ struct RoutingStatus {
     has_older_release_member: bool,
     /// Whether the routing daemon can announce IPv4 and IPv6 routes, or `None` if it was not
     /// queried.
-    can_announce_v4_v6: Option<(bool, bool)>,
+    can_announce_by_ip_family: Option<(bool, bool)>,
     /// The VIPs that the routing daemon does not announce, each with its group and that group's
     /// epoch.
     unannounced_vips: BTreeSet<(GroupId, u64, IpAddr)>,
@@ -56,27 +56,32 @@ struct RoutingStatus {
 
 /// Detects that the routing daemon has loaded its configuration after it failed to export a VIP.
 #[derive(Default)]
-struct ReconfigurationWatch {
+struct RoutingDaemonReloadDetector {
     /// The time of day at which the routing daemon loaded its faulty configuration, under which a
     /// VIP was not exported.
-    faulty_config_time: Option<Duration>,
+    non_exporting_config_loaded_at: Option<Duration>,
     count: u64,
 }
 
-impl ReconfigurationWatch {
+impl RoutingDaemonReloadDetector {
     /// Checks whether the routing daemon has reloaded its configuration. The daemon is queried only
     /// if it fails to announce a VIP, or has failed to do so with its current configuration.
     async fn update(&mut self, routing: &Routing, status: &RoutingStatus) {
         let is_vip_missing = !status.unannounced_vips.is_empty();
-        if status.announce_failure.is_some() || (!is_vip_missing && self.faulty_config_time.is_none()) {
+        if status.announce_failure.is_some()
+            || (!is_vip_missing && self.non_exporting_config_loaded_at.is_none())
+        {
             return;
         }
         let Some(daemon) = RoutingDaemonClient::detect(routing) else { return };
         let Some(time) = daemon.query_reconfiguration_time().await else { return };
         if is_vip_missing {
-            self.faulty_config_time = Some(time);
-        } else if self.faulty_config_time.is_some_and(|t| t.abs_diff(time) > RECONFIGURATION_TIME_TOLERANCE) {
-            self.faulty_config_time = None;
+            self.non_exporting_config_loaded_at = Some(time);
+        } else if self
+            .non_exporting_config_loaded_at
+            .is_some_and(|t| t.abs_diff(time) > RECONFIGURATION_TIME_TOLERANCE)
+        {
+            self.non_exporting_config_loaded_at = None;
             self.count += 1;
         }
     }
@@ -146,7 +151,9 @@ impl RoutingMonitor {
     /// Returns whether this node can announce the group's IPv4 or IPv6 VIPs.
     pub(crate) fn announcement_state(&self, group: &GroupState, ipv4: bool) -> AnnouncementState {
         let status = self.lock();
-        let Some((has_ipv4, has_ipv6)) = status.can_announce_v4_v6 else { return AnnouncementState::Unknown };
+        let Some((has_ipv4, has_ipv6)) = status.can_announce_by_ip_family else {
+            return AnnouncementState::Unknown;
+        };
         let mut missing = status.unannounced_vips.iter();
         if !(if ipv4 { has_ipv4 } else { has_ipv6 }) {
             AnnouncementState::NoSession
@@ -176,7 +183,7 @@ impl RoutingMonitor {
         let expected_routes = |view: &ClusterView| -> Vec<(GroupId, bool)> {
             routed_groups(view).map(|group| (group.id, should_have_vip_routes(view, group))).collect()
         };
-        let mut reconfigurations = ReconfigurationWatch::default();
+        let mut reconfigurations = RoutingDaemonReloadDetector::default();
         loop {
             let view = views.borrow_and_update().clone();
             let mut status = check_announcements(&routing, &view).await;
@@ -231,7 +238,7 @@ pub(crate) fn should_have_vip_routes(view: &ClusterView, group: &GroupState) -> 
 /// Checks whether the routing daemon announces the routed groups.
 async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingStatus {
     if routing.daemon == Some(RoutingDaemon::Other) {
-        return RoutingStatus { can_announce_v4_v6: Some((true, true)), ..RoutingStatus::default() };
+        return RoutingStatus { can_announce_by_ip_family: Some((true, true)), ..RoutingStatus::default() };
     }
     let names: Vec<&str> = routed_groups(view).map(|group| group.config.name.as_str()).collect();
     if names.is_empty() {
@@ -249,7 +256,7 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
         RoutingStatus {
             warnings: vec![warning],
             announce_failure: Some((Instant::now(), why)),
-            can_announce_v4_v6: Some((false, false)),
+            can_announce_by_ip_family: Some((false, false)),
             ..RoutingStatus::default()
         }
     };
@@ -268,12 +275,12 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
             down => format!("{} has no established session ({})", daemon.name(), down.join("; ")),
         });
     }
-    let missing = match find_missing_vips(&daemon, &sessions, &owned).await {
+    let missing = match find_unannounced_vips(&daemon, &sessions, &owned).await {
         Ok(missing) => missing,
         Err(why) => return fails(why),
     };
     let mut status = RoutingStatus {
-        can_announce_v4_v6: Some((sessions.carries_ipv4_routes, sessions.carries_ipv6_routes)),
+        can_announce_by_ip_family: Some((sessions.carries_ipv4_routes, sessions.carries_ipv6_routes)),
         ..RoutingStatus::default()
     };
     for (group, vip) in missing {
@@ -294,7 +301,7 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
 ///
 /// # Errors
 /// Fails if the daemon has stopped responding.
-async fn find_missing_vips<'a>(
+async fn find_unannounced_vips<'a>(
     daemon: &RoutingDaemonClient,
     sessions: &RoutingSessions,
     groups: &[&'a GroupState],

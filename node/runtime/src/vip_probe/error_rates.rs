@@ -133,7 +133,7 @@ impl ErrorStreaks {
             if errors * 100 < (errors + others) * ERROR_THRESHOLD_PERCENT {
                 self.by_service_and_backend.remove(&key);
             } else if errors > 0 {
-                let epoch = ownership_epoch_if_serving(state, key).unwrap_or_default();
+                let epoch = group_epoch_if_accepting_requests(state, key).unwrap_or_default();
                 let streak = self.by_service_and_backend.entry(key).or_insert(ErrorStreak {
                     failed_samples: 0,
                     error_count: 0,
@@ -155,7 +155,7 @@ impl ErrorStreaks {
         self.by_service_and_backend.retain(|key, streak| {
             now.duration_since(streak.last_failed_at) < ERROR_STREAK_IDLE_TIMEOUT
                 && streak.error_count * 100 >= streak.connection_attempts * MIN_FAILED_ATTEMPTS_PERCENT
-                && ownership_epoch_if_serving(state, *key) == Some(streak.ownership_epoch)
+                && group_epoch_if_accepting_requests(state, *key) == Some(streak.ownership_epoch)
         });
     }
 
@@ -190,7 +190,7 @@ impl ErrorStreaks {
 
 /// Returns the epoch of a service's VIP group. Returns `None` if the service or the backend accepts
 /// no requests, because its health state then already explains the errors.
-fn ownership_epoch_if_serving(
+fn group_epoch_if_accepting_requests(
     state: &State,
     (service, backend): (ServiceId, Option<BackendId>),
 ) -> Option<u64> {

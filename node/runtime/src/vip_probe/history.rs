@@ -21,7 +21,7 @@ pub struct ServiceProbeResult {
 const FAILURES_UNTIL_UNRESPONSIVE: u32 = 3;
 /// If all failed VIP probes went to the same backend of a service that has several, the service
 /// counts as unresponsive only after this many consecutive failures.
-const ONE_BACKEND_FAILURE_THRESHOLD: u32 = 8;
+const SAME_BACKEND_FAILURES_UNTIL_UNRESPONSIVE: u32 = 8;
 /// The failure counts of individual backends are reset after this many consecutive successful VIP
 /// probes. It does not matter which backends these probes reached.
 const SUCCESSES_TO_CLEAR_FAILURES: u32 = 32;
@@ -105,8 +105,11 @@ impl ProbeHistory {
         // Require more failures if they all involve one backend. With two backends, three
         // consecutive probes often reach the broken one by chance.
         let only_one_backend_fails = self.failures_by_backend.len() == 1 && self.backend_count > 1;
-        let fall =
-            if only_one_backend_fails { ONE_BACKEND_FAILURE_THRESHOLD } else { FAILURES_UNTIL_UNRESPONSIVE };
+        let fall = if only_one_backend_fails {
+            SAME_BACKEND_FAILURES_UNTIL_UNRESPONSIVE
+        } else {
+            FAILURES_UNTIL_UNRESPONSIVE
+        };
         match &self.newest_failure {
             Some(failure) if self.consecutive_failures >= fall => {
                 ServiceResponsiveness::NotResponding(failure.clone())

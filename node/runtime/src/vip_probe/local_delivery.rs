@@ -30,7 +30,7 @@ use crate::planner::same_prefix;
 /// The interval between two rounds of probes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive failed rounds that confirm a fault.
-const ROUNDS_UNTIL_FAULT: u32 = 3;
+const FAILED_PROBE_ROUNDS_UNTIL_FAULT: u32 = 3;
 /// While a VIP does not reply to probes, it is checked with ARP once per this many probe rounds.
 const ROUNDS_PER_ARP_CHECK: u32 = 5;
 /// The maximum number of VIPs that are probed at once.
@@ -48,7 +48,7 @@ struct LocalVip {
     ports: Vec<ProbeSpec>,
     /// Whether to report a fault even if the VIP has never replied. This is true for a TCP port
     /// behind a router, where ARP cannot show whether the VIP is reachable.
-    must_reply: bool,
+    fails_if_never_replied: bool,
 }
 
 /// The recent probe results of one port.
@@ -93,22 +93,25 @@ impl VipHistory {
     }
 
     fn is_arp_check_due(&self) -> bool {
-        let rounds = self.rounds_without_reply.checked_sub(ROUNDS_UNTIL_FAULT);
+        let rounds = self.rounds_without_reply.checked_sub(FAILED_PROBE_ROUNDS_UNTIL_FAULT);
         rounds.is_some_and(|rounds| rounds.is_multiple_of(ROUNDS_PER_ARP_CHECK))
     }
 
     /// Describes why the VIP fails its probes, or returns `None`. A VIP or port that has never
-    /// replied is reported only if its next hop is unreachable or [`LocalVip::must_reply`] is set.
+    /// replied is reported only if its next hop is unreachable or [`LocalVip::fails_if_never_replied`] is set.
     fn failure(&self, vip: &LocalVip) -> Option<String> {
         if self.is_next_hop_missing {
             let next_hop = if vip.path.is_routed { "the gateway" } else { "the VIP" };
             return Some(format!("ARP or neighbour discovery for {next_hop} gets no response"));
         }
-        if self.rounds_without_reply >= ROUNDS_UNTIL_FAULT && (self.has_replied || vip.must_reply) {
+        if self.rounds_without_reply >= FAILED_PROBE_ROUNDS_UNTIL_FAULT
+            && (self.has_replied || vip.fails_if_never_replied)
+        {
             return Some("the VIP responds to no probe".to_owned());
         }
         self.ports.iter().zip(&vip.ports).find_map(|(port, spec)| {
-            let is_faulty = port.has_succeeded && port.consecutive_failures >= ROUNDS_UNTIL_FAULT;
+            let is_faulty =
+                port.has_succeeded && port.consecutive_failures >= FAILED_PROBE_ROUNDS_UNTIL_FAULT;
             let failure = port.newest_failure.as_ref().filter(|_| is_faulty)?;
             let probe = if spec.dns_query_name.is_some() { "a DNS query" } else { "a connection" };
             Some(format!("{probe} to port {} {failure}", spec.destination.port()))
@@ -131,7 +134,7 @@ pub(super) async fn probe_local_delivery(
         let view = context.cluster.current_cluster_view();
         let place = read_local_network(&lane, &interface, context.address_move_tracker.is_routed());
         let subnets: Vec<(IpAddr, u8)> = lane.links().into_iter().flat_map(|link| link.addresses).collect();
-        let vips = select_vips(&view, &place, &subnets);
+        let vips = select_vips_to_probe(&view, &place, &subnets);
         let mut previous = std::mem::take(&mut histories);
         for batch in vips.chunks(MAX_CONCURRENT_VIPS) {
             let mut running = JoinSet::new();
@@ -160,7 +163,7 @@ pub(super) async fn probe_local_delivery(
 
 /// Returns the VIPs that this node probes. `subnets` has the addresses of all interfaces of the data
 /// path.
-fn select_vips(view: &ClusterView, place: &LocalNetwork, subnets: &[(IpAddr, u8)]) -> Vec<LocalVip> {
+fn select_vips_to_probe(view: &ClusterView, place: &LocalNetwork, subnets: &[(IpAddr, u8)]) -> Vec<LocalVip> {
     let mut vips = Vec::new();
     for group in view.state.groups.iter().filter(|group| group.config.delivers_to_host_stack()) {
         let (Some(owner), Some(ProbePath::OverNetwork)) = (group.owner, probe_path(view, group)) else {
@@ -187,11 +190,11 @@ fn select_vips(view: &ClusterView, place: &LocalNetwork, subnets: &[(IpAddr, u8)
                 checks.filter_map(|tracked| port_probe(&view.state, group, tracked, &path)).collect();
             // Do not require a reply on a cloud network, which may block traffic from one machine
             // to another machine's VIP.
-            let must_reply = path.is_routed
+            let fails_if_never_replied = path.is_routed
                 && !place.has_routed_fabric
                 && ports.iter().any(|port| port.dns_query_name.is_none());
             let (group, owner) = (group.config.name.clone(), node_name(view, owner));
-            vips.push(LocalVip { group, owner, path, ports, must_reply });
+            vips.push(LocalVip { group, owner, path, ports, fails_if_never_replied });
         }
     }
     vips
@@ -293,7 +296,7 @@ mod tests {
 
     /// Each round has one character for the ping and one for a port: `.` is a success, `r` is a
     /// refusal and `x` is a timeout.
-    fn is_faulty(rounds: &str, must_reply: bool) -> bool {
+    fn is_faulty(rounds: &str, fails_if_never_replied: bool) -> bool {
         let result = |symbol: u8| match symbol {
             b'.' => Ok(()),
             b'r' => Err(ProbeFailure::Refused),
@@ -304,7 +307,13 @@ mod tests {
             history.add_round(&result(round[0]), vec![result(round[1])]);
         }
         let (path, ports) = (path_to_vip(), vec![path_to_vip()]);
-        let vip = LocalVip { group: "web".to_owned(), owner: "lb1".to_owned(), path, ports, must_reply };
+        let vip = LocalVip {
+            group: "web".to_owned(),
+            owner: "lb1".to_owned(),
+            path,
+            ports,
+            fails_if_never_replied,
+        };
         history.failure(&vip).is_some()
     }
 

@@ -74,7 +74,7 @@ pub struct ProbeSchedule {
     next_probe_allowed_at: Option<Instant>,
     /// The ARP or neighbour discovery result for each unresponsive VIP. The value is `true` if no
     /// host replied.
-    is_unclaimed_by_vip: BTreeMap<IpAddr, bool>,
+    vip_lacks_arp_reply: BTreeMap<IpAddr, bool>,
 }
 
 impl ProbeSchedule {
@@ -133,7 +133,7 @@ impl ProbeSchedule {
             }
         }
         let unresponsive: BTreeSet<IpAddr> = self.unresponsive_addresses().collect();
-        self.is_unclaimed_by_vip.retain(|vip, _| unresponsive.contains(vip));
+        self.vip_lacks_arp_reply.retain(|vip, _| unresponsive.contains(vip));
     }
 
     /// Returns the time at which the next probe is due.
@@ -223,13 +223,13 @@ impl ProbeSchedule {
     /// Stores the result of checking the unresponsive VIPs, with `true` for each VIP that no host
     /// claims.
     pub fn set_unclaimed_vips(&mut self, vips: Vec<(IpAddr, bool)>) {
-        self.is_unclaimed_by_vip = vips.into_iter().collect();
+        self.vip_lacks_arp_reply = vips.into_iter().collect();
     }
 
     /// Returns whether no host claims the VIP, or `None` if that has not been checked yet.
     fn is_vip_unclaimed(&self, spec: &ProbeSpec) -> Option<bool> {
         if spec.is_on_link() {
-            self.is_unclaimed_by_vip.get(&spec.destination.ip()).copied()
+            self.vip_lacks_arp_reply.get(&spec.destination.ip()).copied()
         } else {
             Some(false)
         }

@@ -34,7 +34,7 @@ pub async fn revoke(
             .clone()
             .admin_certificate_revoke(request)
             .await
-            .map_err(explain_unsupported_request)
+            .map_err(explain_unsupported_revocation)
     };
     let response = client.await_response_with_timeout(call).await?;
     let serial = &response.serial;
@@ -78,7 +78,7 @@ pub async fn list_revoked_certificates(client: &Client, output: &Output) -> Resu
             .clone()
             .admin_certificate_list_revoked(request)
             .await
-            .map_err(explain_unsupported_request)
+            .map_err(explain_unsupported_revocation)
     };
     let mut table = Table::new(["SERIAL", "NAME", "ISSUER", "REVOKED", "BY"]);
     let mut entries = Vec::new();
@@ -94,7 +94,7 @@ pub async fn list_revoked_certificates(client: &Client, output: &Output) -> Resu
     output.print_json_or_text(&entries, || table.to_string())
 }
 
-fn explain_unsupported_request(status: Status) -> Status {
+fn explain_unsupported_revocation(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => Status::failed_precondition(
             "the node runs a release without certificate revocation; upgrade all nodes first",

@@ -54,7 +54,7 @@ impl FromStr for ConsoleAddress {
 ///
 /// # Errors
 /// `--console` is not an address of this machine.
-pub(super) fn choose_listeners(
+pub(super) fn choose_admin_and_console_addresses(
     args: &SetupArgs,
     machine: &DetectedMachine,
     config: &Path,

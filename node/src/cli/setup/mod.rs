@@ -124,7 +124,13 @@ pub async fn run_setup_command(output: &Output, args: SetupArgs) -> Result<(), C
         None => plan_first_node(&args, &machine, prompt_mode)?,
         Some(code) => plan_joining_node(output, &args, &machine, prompt_mode, code).await?,
     };
-    listeners::choose_listeners(&args, &machine, &args.config, plan.ca.is_some(), &mut plan.node_file)?;
+    listeners::choose_admin_and_console_addresses(
+        &args,
+        &machine,
+        &args.config,
+        plan.ca.is_some(),
+        &mut plan.node_file,
+    )?;
     listeners::check_ports_available(&args.config, &plan.node_file, args.join.is_some())?;
     check_no_conflicting_files(&args.config, &plan)?;
     if let (Some(code), Some(dead)) = (&args.join, &args.replace) {
@@ -228,7 +234,7 @@ fn plan_first_node(
     prompt_mode: PromptMode,
 ) -> Result<SetupPlan, CliError> {
     let name = choose_node_name(args, machine, prompt_mode)?;
-    let (interface, inside, gateway) = choose_networks(args, machine, prompt_mode)?;
+    let (interface, inside, gateway) = choose_interfaces_and_gateway(args, machine, prompt_mode)?;
     let cloud = choose_cloud_provider(args, &interface, prompt_mode)?;
     let listen = Question {
         text: "This machine's address for the other nodes",
@@ -392,7 +398,7 @@ async fn plan_joining_node(
     }
     let networks = match role {
         Role::Witness => None,
-        Role::Balancer => Some(choose_networks(args, machine, prompt_mode)?),
+        Role::Balancer => Some(choose_interfaces_and_gateway(args, machine, prompt_mode)?),
     };
     let (interface, inside, gateway) =
         networks.map_or((None, Vec::new(), None), |(i, inside, g)| (Some(i), inside, g));
@@ -475,7 +481,7 @@ impl FromStr for InterfaceList {
 }
 
 /// Determines the service interface, the inside interfaces and the gateway.
-fn choose_networks(
+fn choose_interfaces_and_gateway(
     args: &SetupArgs,
     machine: &DetectedMachine,
     prompt_mode: PromptMode,

@@ -1,6 +1,6 @@
 //! The messages between the daemon and its hook runner, as lines of JSON on a socket pair.
 //!
-//! The daemon first sends [`RunnerSettings`]. The runner then repeatedly sends its list of
+//! The daemon first sends [`HookRunnerSettings`]. The runner then repeatedly sends its list of
 //! [`HookFailure`]s, to which the daemon replies with an [`OwnershipReport`].
 
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The settings from the node file that the hook runner process needs. The runner does not read the
 /// file itself, because the file may have changed since the daemon started.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct RunnerSettings {
+pub(super) struct HookRunnerSettings {
     pub(super) on_gain: Option<PathBuf>,
     pub(super) on_loss: Option<PathBuf>,
     pub(super) timeout: Duration,
@@ -24,9 +24,9 @@ pub(super) struct RunnerSettings {
     pub(super) log_filter: String,
 }
 
-impl RunnerSettings {
-    pub(super) fn new(config: &NodeConfig, hooks: &GroupHooks) -> RunnerSettings {
-        RunnerSettings {
+impl HookRunnerSettings {
+    pub(super) fn new(config: &NodeConfig, hooks: &GroupHooks) -> HookRunnerSettings {
+        HookRunnerSettings {
             on_gain: hooks.on_gain_script.clone(),
             on_loss: hooks.on_loss_script.clone(),
             timeout: hooks.timeout,

@@ -19,10 +19,10 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::acquired_groups::AcquiredGroupStore;
 use super::max_hook_shutdown_duration;
-use super::protocol::{DaemonPhase, OwnershipReport, RunnerSettings, encode_message_line};
+use super::protocol::{DaemonPhase, HookRunnerSettings, OwnershipReport, encode_message_line};
 use super::schedule::{HookReason, HookRun, HookSchedule, MAX_POLLS_WITHOUT_LEASE, POLL_INTERVAL};
 
-type DaemonLineReader = Lines<BufReader<OwnedReadHalf>>;
+type DaemonMessageReader = Lines<BufReader<OwnedReadHalf>>;
 
 /// Runs hooks until the daemon has exited or stopped and the last loss hook has finished. Standard
 /// input is the socket that leads to the daemon.
@@ -48,7 +48,7 @@ pub fn run_pending_loss_hooks(config: &NodeConfig) -> io::Result<()> {
     logging::start_logging(&config.log);
     let result = block_on(async {
         let deadline = Instant::now() + max_hook_shutdown_duration(hooks);
-        HookRunner::start(RunnerSettings::new(config, hooks), Some(deadline))
+        HookRunner::start(HookRunnerSettings::new(config, hooks), Some(deadline))
             .await?
             .run_remaining_hooks()
             .await;
@@ -75,7 +75,7 @@ async fn run_hooks_for_daemon() -> io::Result<()> {
     let (reader, writer) = UnixStream::from_std(socket)?.into_split();
     let mut lines = BufReader::new(reader).lines();
     let Some(line) = lines.next_line().await? else { return Ok(()) };
-    let settings: RunnerSettings = serde_json::from_str(&line)?;
+    let settings: HookRunnerSettings = serde_json::from_str(&line)?;
     let format = settings.log_format.parse().map_err(|_| io::Error::other("invalid log format"))?;
     logging::start_logging(&LogSettings { format, filter: settings.log_filter.clone() });
     let mut runner = HookRunner::start(settings, None).await?;
@@ -86,7 +86,7 @@ async fn run_hooks_for_daemon() -> io::Result<()> {
 }
 
 struct HookRunner {
-    settings: RunnerSettings,
+    settings: HookRunnerSettings,
     schedule: HookSchedule,
     running_hooks: JoinSet<(HookRun, Result<(), String>)>,
     _record_lock: Option<File>,
@@ -94,7 +94,7 @@ struct HookRunner {
 
 impl HookRunner {
     /// Waits for an earlier hook runner to exit, and schedules the loss hooks that it did not run.
-    async fn start(settings: RunnerSettings, deadline: Option<Instant>) -> io::Result<HookRunner> {
+    async fn start(settings: HookRunnerSettings, deadline: Option<Instant>) -> io::Result<HookRunner> {
         let record = AcquiredGroupStore::new(&settings.data_dir);
         let lock = loop {
             match record.try_lock() {
@@ -117,7 +117,7 @@ impl HookRunner {
     /// reason, which the caller passes to the loss hooks of the remaining VIP groups.
     async fn poll_daemon_ownership(
         &mut self,
-        mut lines: DaemonLineReader,
+        mut lines: DaemonMessageReader,
         mut writer: OwnedWriteHalf,
     ) -> HookReason {
         let max_silence = self.settings.lease_duration + POLL_INTERVAL * MAX_POLLS_WITHOUT_LEASE;
@@ -182,7 +182,7 @@ impl HookRunner {
 
 /// Runs a hook script. The VIP group is recorded on disk before its gain hook starts, and is
 /// removed after its loss hook has finished.
-async fn run_hook_and_record_ownership(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
+async fn run_hook_and_record_ownership(settings: &HookRunnerSettings, run: &HookRun) -> Result<(), String> {
     let is_gain = run.reason == HookReason::LeaseAcquired;
     let update_record = || {
         let (record, group) = (AcquiredGroupStore::new(&settings.data_dir), run.group.clone());
@@ -205,7 +205,7 @@ async fn run_hook_and_record_ownership(settings: &RunnerSettings, run: &HookRun)
     result
 }
 
-async fn run_script(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
+async fn run_script(settings: &HookRunnerSettings, run: &HookRun) -> Result<(), String> {
     let script = if run.reason == HookReason::LeaseAcquired { &settings.on_gain } else { &settings.on_loss };
     let Some(script) = script else { return Ok(()) };
     let list = |addresses: &[IpAddr]| {
@@ -226,7 +226,7 @@ async fn run_script(settings: &RunnerSettings, run: &HookRun) -> Result<(), Stri
     ];
     tracing::info!(group, epoch = run.group.epoch, reason, "running the {event} hook");
     let args = [event, group, epoch.as_str()];
-    let result = program::run_keeping_children(script, &args, &env, settings.timeout).await;
+    let result = program::run_without_killing_children(script, &args, &env, settings.timeout).await;
     if let Err(error) = &result {
         tracing::warn!(group, epoch = run.group.epoch, "the {event} hook failed: {error}");
     }

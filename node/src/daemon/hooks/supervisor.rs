@@ -18,7 +18,7 @@ use komainu_system::data_path_state::DataPathState;
 use tokio::sync::watch;
 
 use super::protocol::{
-    DaemonPhase, GroupOwnershipStatus, HookFailure, OwnershipReport, RunnerSettings, VipGroupForHook,
+    DaemonPhase, GroupOwnershipStatus, HookFailure, HookRunnerSettings, OwnershipReport, VipGroupForHook,
     encode_message_line,
 };
 
@@ -39,7 +39,7 @@ pub(in crate::daemon) struct HookSupervisor {
     /// Becomes true when the last runner has exited.
     is_finished: watch::Sender<bool>,
     node_name: String,
-    settings: RunnerSettings,
+    settings: HookRunnerSettings,
     cluster: ClusterHandle,
     data_path: Arc<DataPathState>,
 }
@@ -65,7 +65,7 @@ impl HookSupervisor {
             state: Mutex::default(),
             is_finished: watch::Sender::new(false),
             node_name: config.name.clone(),
-            settings: RunnerSettings::new(config, hooks),
+            settings: HookRunnerSettings::new(config, hooks),
             cluster: cluster.clone(),
             data_path: data_path.clone(),
         });

@@ -10,7 +10,7 @@ use std::time::Duration;
 use komainu_cluster::death_notice::{DeathNoticeDatagram, DeathNoticeMemory, RETRANSMIT_DELAYS_MS};
 use komainu_cluster::shell::enable_realtime_scheduling;
 use komainu_packet::lane::kernel::ArpNdpSuppressor;
-use komainu_packet::vip_routes::{self, RouteDeadline};
+use komainu_packet::vip_routes::{self, SharedVipRouteDeadline};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigHandler, Signal, signal};
@@ -211,7 +211,7 @@ fn duplicate_inherited_fd(fd: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 fn start_vip_route_watchdog(deadline: RawFd) -> io::Result<vip_routes::RouteWatchdog> {
     // SAFETY: the daemon passes the number of an inherited file descriptor, and nothing else in
     // this process owns it.
-    vip_routes::RouteWatchdog::new(RouteDeadline::open(unsafe { OwnedFd::from_raw_fd(deadline) })?)
+    vip_routes::RouteWatchdog::new(SharedVipRouteDeadline::open(unsafe { OwnedFd::from_raw_fd(deadline) })?)
 }
 
 /// Returns a pipe that becomes readable when the thread that holds the liveness lock has exited.

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use komainu_cluster::death_notice::DeathNoticeMemory;
-use komainu_packet::vip_routes::RouteDeadline;
+use komainu_packet::vip_routes::SharedVipRouteDeadline;
 use komainu_proto::diagnostics::Warning;
 
 use super::liveness_lock::LivenessLock;
@@ -30,12 +30,12 @@ const MAX_STDERR_BYTES: u64 = 1024;
 /// A handle to the monitor process and the thread that restarts it. If it is dropped without
 /// [`Monitor::stop`], the monitor keeps running and reports the exit of this process.
 pub struct Monitor {
-    shared_supervisor_state: Arc<SharedSupervisorState>,
+    shared_supervisor_state: Arc<SharedMonitorSupervisorState>,
     death_notice: Arc<DeathNoticeMemory>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct SharedSupervisorState {
+struct SharedMonitorSupervisorState {
     state: Mutex<SupervisorState>,
     state_changed: Condvar,
 }
@@ -53,7 +53,7 @@ struct MonitorArguments {
     death_notice: Arc<DeathNoticeMemory>,
     liveness_lock: LivenessLock,
     lease_map_fd: Option<OwnedFd>,
-    route_withdrawal_deadline: Option<Arc<RouteDeadline>>,
+    route_withdrawal_deadline: Option<Arc<SharedVipRouteDeadline>>,
     listen_address: IpAddr,
 }
 
@@ -70,7 +70,7 @@ impl Monitor {
     pub fn start(
         listen: IpAddr,
         leases: Option<&OwnedFd>,
-        routes: Option<Arc<RouteDeadline>>,
+        routes: Option<Arc<SharedVipRouteDeadline>>,
     ) -> io::Result<Monitor> {
         let death_notice = Arc::new(DeathNoticeMemory::new()?);
         let arguments = MonitorArguments {
@@ -81,7 +81,7 @@ impl Monitor {
             listen_address: listen,
         };
         let shared =
-            Arc::new(SharedSupervisorState { state: Mutex::default(), state_changed: Condvar::new() });
+            Arc::new(SharedMonitorSupervisorState { state: Mutex::default(), state_changed: Condvar::new() });
         let supervised = shared.clone();
         let thread = std::thread::Builder::new().name("komainu-monitor".to_owned()).spawn(move || {
             // The lock is held until this thread exits, either with the process or after
@@ -127,7 +127,7 @@ impl Monitor {
     }
 }
 
-impl SharedSupervisorState {
+impl SharedMonitorSupervisorState {
     fn lock(&self) -> MutexGuard<'_, SupervisorState> {
         self.state.lock().expect("a panic aborts the process, so no lock is poisoned")
     }

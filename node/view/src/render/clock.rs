@@ -6,19 +6,20 @@ use jiff::tz::{Offset, TimeZone};
 
 use super::time;
 
-fn utc_offset_at(unix_ms: u64, zone: &TimeZone) -> Offset {
+fn utc_offset_at_timestamp(unix_ms: u64, zone: &TimeZone) -> Offset {
     let timestamp = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     zone.to_offset(timestamp.unwrap_or(Timestamp::MAX))
 }
 
 fn local_date_time(unix_ms: u64, zone: &TimeZone) -> DateTime {
-    time::utc_date_time(unix_ms).saturating_add(utc_offset_at(unix_ms, zone).duration_since(Offset::UTC))
+    time::utc_date_time(unix_ms)
+        .saturating_add(utc_offset_at_timestamp(unix_ms, zone).duration_since(Offset::UTC))
 }
 
 /// Formats a Unix time as local time followed by UTC: `2026-03-01 23:00:00 (22:00:00Z)`. If the
 /// local time is UTC, as on most servers, this returns [`time::format_timestamp`].
 pub fn format_local_and_utc(unix_ms: u64) -> String {
-    if utc_offset_at(unix_ms, &TimeZone::system()).is_zero() {
+    if utc_offset_at_timestamp(unix_ms, &TimeZone::system()).is_zero() {
         return time::format_timestamp(unix_ms);
     }
     format!("{} ({:.0}Z)", format_local(unix_ms), time::utc_date_time(unix_ms).time())
@@ -31,7 +32,7 @@ pub fn format_local(unix_ms: u64) -> String {
 
 /// Returns the local time zone's offset at a Unix time: `UTC`, `UTC+1` or `UTC-3:30`.
 pub fn format_utc_offset(unix_ms: u64) -> String {
-    let seconds = utc_offset_at(unix_ms, &TimeZone::system()).seconds();
+    let seconds = utc_offset_at_timestamp(unix_ms, &TimeZone::system()).seconds();
     let sign = if seconds < 0 { '-' } else { '+' };
     match (seconds.abs() / 3600, seconds.abs() / 60 % 60) {
         (0, 0) => "UTC".to_owned(),

@@ -16,7 +16,7 @@ const MAX_MESSAGE_CHARS: usize = 300;
 /// The result of a monitoring plugin. Each value is its exit status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum PluginState {
+pub enum NagiosCheckStatus {
     /// The cluster is healthy.
     Ok = 0,
     /// The cluster is degraded.
@@ -27,24 +27,24 @@ pub enum PluginState {
     Unknown = 3,
 }
 
-impl PluginState {
+impl NagiosCheckStatus {
     /// Returns the plugin state for the overall health in `status`.
-    pub fn from_status(status: &StatusResponse) -> PluginState {
+    pub fn from_status(status: &StatusResponse) -> NagiosCheckStatus {
         match status.health.as_ref().and_then(|health| health.state.parse().ok()) {
-            Some(HealthState::Healthy) => PluginState::Ok,
-            Some(HealthState::Degraded) => PluginState::Warning,
-            Some(HealthState::Failing) => PluginState::Critical,
-            None => PluginState::Unknown,
+            Some(HealthState::Healthy) => NagiosCheckStatus::Ok,
+            Some(HealthState::Degraded) => NagiosCheckStatus::Warning,
+            Some(HealthState::Failing) => NagiosCheckStatus::Critical,
+            None => NagiosCheckStatus::Unknown,
         }
     }
 
     /// Formats the first line of the output, without performance data.
     pub fn headline(self, message: &str) -> String {
         let label = match self {
-            PluginState::Ok => "OK",
-            PluginState::Warning => "WARNING",
-            PluginState::Critical => "CRITICAL",
-            PluginState::Unknown => "UNKNOWN",
+            NagiosCheckStatus::Ok => "OK",
+            NagiosCheckStatus::Warning => "WARNING",
+            NagiosCheckStatus::Critical => "CRITICAL",
+            NagiosCheckStatus::Unknown => "UNKNOWN",
         };
         format!("KOMAINU {label} - {}", sanitize_line(message))
     }
@@ -53,8 +53,11 @@ impl PluginState {
 /// Formats the headline with performance data, followed by one line for each problem.
 pub fn plugin_output(status: &StatusResponse) -> String {
     let headline = status.health.as_ref().map_or("", |health| &health.headline);
-    let mut out =
-        format!("{} | {}\n", PluginState::from_status(status).headline(headline), performance_data(status));
+    let mut out = format!(
+        "{} | {}\n",
+        NagiosCheckStatus::from_status(status).headline(headline),
+        performance_data(status)
+    );
     let warnings = status.warnings.iter().filter(|warning| warning.level() > Severity::Info);
     let warnings = warnings.map(|w| format!("{} {}: {}", w.severity, w.code, w.text));
     let backends = status.services.iter().flat_map(|service| {

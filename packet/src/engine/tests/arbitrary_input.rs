@@ -10,7 +10,7 @@ fn node_with_all_service_kinds() -> TestNode {
     let mut services = Vec::new();
     let modes = [Mode::Dsr, Mode::Nat, Mode::NatTransparent];
     for (n, mode) in modes.into_iter().enumerate() {
-        for v6 in IS_V6_CASES {
+        for v6 in IPV4_AND_IPV6_CASES {
             for protocol in PROTOCOLS {
                 let mut plan = service_plan(mode, v6, protocol, 3);
                 plan.id = services.len() as u32;

@@ -319,7 +319,7 @@ fn service_without_a_live_backend_rejects_like_a_closed_port() {
         |s| s.backends.iter_mut().for_each(|b| (b.weight, b.alive) = (0, false)),
     ];
     for ((mode, scheduler), nobody) in cases.flat_map(|case| nobody.map(|nobody| (case, nobody))) {
-        for v6 in IS_V6_CASES {
+        for v6 in IPV4_AND_IPV6_CASES {
             let world_of = |protocol, policy| {
                 let mut service = service_plan(mode, v6, protocol, 2);
                 (service.scheduler, service.dead_backend_policy) = (scheduler, policy);
@@ -550,7 +550,7 @@ fn syn_after_a_reset_starts_a_new_flow() {
 
 #[test]
 fn a_node_that_takes_over_rebuilds_the_same_snat_bindings() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         let service = service_plan(Mode::Nat, v6, Protocol::Tcp, 4);
         let (mut owner, mut standby) = (TestNode::new(vec![service.clone()]), TestNode::new(vec![service]));
         for port in CLIENT_PORTS {

@@ -242,7 +242,7 @@ impl TestNode {
     }
 
     fn total_counted_frames(&self) -> u64 {
-        let besides = Event::NON_EXCLUSIVE_EVENTS;
+        let besides = Event::EVENTS_COUNTED_IN_ADDITION;
         let counters = self.counters();
         let drops: u64 = counters.drops.iter().map(|d| d.1).sum();
         let events = counters.events.iter().filter(|(n, _)| !besides.iter().any(|b| b.as_str() == *n));
@@ -483,7 +483,7 @@ pub fn client_request_from_port(protocol: Protocol, v6: bool, port: u16) -> Test
     packet
 }
 
-pub const IS_V6_CASES: [bool; 2] = [false, true];
+pub const IPV4_AND_IPV6_CASES: [bool; 2] = [false, true];
 pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
 impl TestNode {

@@ -46,7 +46,7 @@ fn fail_over(owner: &mut TestNode, standby: &mut TestNode) {
 
 /// Sends a packet of a flow and returns the backend number and the source address that the backend
 /// sees.
-fn observe_flow_path(world: &mut TestNode, port: u16) -> (u8, SocketAddr) {
+fn probe_backend_and_source_address(world: &mut TestNode, port: u16) -> (u8, SocketAddr) {
     let (_, seen) =
         world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
     (seen.eth_dst[5], seen.src)
@@ -60,7 +60,7 @@ fn open_flow(world: &mut TestNode, port: u16, mode: Mode) -> (u8, SocketAddr) {
     if mode == Mode::Nat {
         send_backend_response(world, seen.dst, seen.src, SYN_ACK);
     }
-    observe_flow_path(world, port)
+    probe_backend_and_source_address(world, port)
 }
 
 fn send_backend_response(world: &mut TestNode, backend: SocketAddr, snat: SocketAddr, flags: u8) {
@@ -74,7 +74,7 @@ fn send_backend_response(world: &mut TestNode, backend: SocketAddr, snat: Socket
 
 /// Returns a service with one drained and one added backend. The base (previous) Maglev table has
 /// backends 1, 2 and 3, and the current table has 2, 3 and 4.
-fn service_in_transition(mode: Mode) -> ServicePlan {
+fn service_with_changed_maglev_table(mode: Mode) -> ServicePlan {
     let mut service = service_plan(mode, false, Protocol::Tcp, 4);
     service.backends[0].weight = 0;
     service.backends[3].previous_maglev_weight = 0;
@@ -84,7 +84,8 @@ fn service_in_transition(mode: Mode) -> ServicePlan {
 #[test]
 fn flows_survive_a_failover_during_a_maglev_table_change_in_every_mode() {
     for mode in [Mode::Dsr, Mode::NatTransparent, Mode::Nat] {
-        let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
+        let (mut owner, outbox, mut standby) =
+            owner_and_standby(vec![service_with_changed_maglev_table(mode)]);
         let paths: HashMap<u16, _> =
             (2000..3000).map(|port| (port, open_flow(&mut owner, port, mode))).collect();
         let updates = outbox.take();
@@ -96,7 +97,7 @@ fn flows_survive_a_failover_during_a_maglev_table_change_in_every_mode() {
         );
         fail_over(&mut owner, &mut standby);
         for (port, before) in paths {
-            assert_eq!(observe_flow_path(&mut standby, port), before, "{mode:?} {port}");
+            assert_eq!(probe_backend_and_source_address(&mut standby, port), before, "{mode:?} {port}");
         }
     }
 }
@@ -122,7 +123,8 @@ fn syn_flood_is_not_synchronised() {
 #[test]
 fn syn_flood_during_a_maglev_table_change_is_synchronised_at_a_limited_rate() {
     for mode in [Mode::Dsr, Mode::NatTransparent, Mode::Nat] {
-        let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
+        let (mut owner, outbox, mut standby) =
+            owner_and_standby(vec![service_with_changed_maglev_table(mode)]);
         for port in 2000..20_000 {
             owner.send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build());
         }
@@ -150,7 +152,8 @@ fn syn_flood_during_a_maglev_table_change_is_synchronised_at_a_limited_rate() {
 #[test]
 fn flow_of_a_reassigned_maglev_slot_is_synchronised_on_its_first_packet() {
     for mode in [Mode::Dsr, Mode::NatTransparent, Mode::Nat] {
-        let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
+        let (mut owner, outbox, mut standby) =
+            owner_and_standby(vec![service_with_changed_maglev_table(mode)]);
         let mut paths = Vec::new();
         for port in 2000..2400 {
             owner
@@ -162,7 +165,7 @@ fn flow_of_a_reassigned_maglev_slot_is_synchronised_on_its_first_packet() {
         // All later flow updates are lost when the owner fails.
         fail_over(&mut owner, &mut standby);
         for (port, before) in paths {
-            assert_eq!(observe_flow_path(&mut standby, port), before, "{mode:?} {port}");
+            assert_eq!(probe_backend_and_source_address(&mut standby, port), before, "{mode:?} {port}");
         }
     }
 }
@@ -171,7 +174,8 @@ fn flow_of_a_reassigned_maglev_slot_is_synchronised_on_its_first_packet() {
 /// rest of the handshake still goes through the old owner.
 #[test]
 fn new_owner_accepts_handshake_completion_from_the_old_owner() {
-    let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(Mode::Dsr)]);
+    let (mut owner, outbox, mut standby) =
+        owner_and_standby(vec![service_with_changed_maglev_table(Mode::Dsr)]);
     for port in 2000..2100 {
         owner
             .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
@@ -198,8 +202,8 @@ fn flows_that_deviate_from_the_maglev_table_are_synchronised_urgently() {
     in_turn.scheduler = Scheduler::RoundRobin;
     let settled = service_plan(Mode::Nat, false, Protocol::Tcp, 3);
     let cases = [
-        (service_in_transition(Mode::Dsr), true),
-        (service_in_transition(Mode::Nat), true),
+        (service_with_changed_maglev_table(Mode::Dsr), true),
+        (service_with_changed_maglev_table(Mode::Nat), true),
         (in_turn, true),
         (settled, false),
     ];
@@ -262,7 +266,7 @@ fn standby_skips_the_same_time_wait_ports_as_the_owner() {
     // The owner fails before it synchronises these flows.
     fail_over(&mut owner, &mut standby);
     for (port, before) in paths {
-        assert_eq!(observe_flow_path(&mut standby, port), before, "{port}");
+        assert_eq!(probe_backend_and_source_address(&mut standby, port), before, "{port}");
     }
 }
 
@@ -322,7 +326,7 @@ fn idle_timeout_is_reported_to_the_standby() {
         })]
     );
 
-    let (mut owner, outbox, _) = owner_and_standby(vec![service_in_transition(Mode::Dsr)]);
+    let (mut owner, outbox, _) = owner_and_standby(vec![service_with_changed_maglev_table(Mode::Dsr)]);
     (4000..4100).for_each(|port| _ = open_flow(&mut owner, port, Mode::Dsr));
     let sent = outbox.take().into_iter().map(|updates| match updates {
         FlowUpdate::TrackedUrgent(record) => record.key,
@@ -369,7 +373,8 @@ fn active_active_pair(services: Vec<ServicePlan>) -> [(TestNode, MockOutbox); 2]
 #[test]
 fn active_active_flows_keep_their_backend_on_any_node() {
     for mode in [Mode::Dsr, Mode::NatTransparent] {
-        let [(mut a, from_a), (mut b, from_b)] = active_active_pair(vec![service_in_transition(mode)]);
+        let [(mut a, from_a), (mut b, from_b)] =
+            active_active_pair(vec![service_with_changed_maglev_table(mode)]);
         let paths: HashMap<u16, _> = (2000..3000).map(|port| (port, open_flow(&mut a, port, mode))).collect();
         let adopted = b.engine.adopt_flow_updates(&from_a.take(), 1, b.now);
         assert!(
@@ -378,7 +383,7 @@ fn active_active_flows_keep_their_backend_on_any_node() {
         );
         assert_eq!(from_b.take(), [], "adopted flows must not be passed on");
         for (port, before) in &paths {
-            assert_eq!(observe_flow_path(&mut b, *port), *before, "{mode:?} {port}");
+            assert_eq!(probe_backend_and_source_address(&mut b, *port), *before, "{mode:?} {port}");
         }
         // The end of a connection is synchronised too, whichever node sees it.
         from_b.take();
@@ -394,7 +399,8 @@ fn active_active_flows_keep_their_backend_on_any_node() {
 
 #[test]
 fn active_active_flow_stays_tracked_everywhere_while_it_is_active() {
-    let [(mut a, from_a), (mut b, _)] = active_active_pair(vec![service_in_transition(Mode::Dsr)]);
+    let [(mut a, from_a), (mut b, _)] =
+        active_active_pair(vec![service_with_changed_maglev_table(Mode::Dsr)]);
     for port in 2000..2100 {
         open_flow(&mut a, port, Mode::Dsr);
     }
@@ -403,7 +409,7 @@ fn active_active_flow_stays_tracked_everywhere_while_it_is_active() {
     assert!(remembered > 20);
     for _ in 0..40 {
         for port in 2000..2100 {
-            observe_flow_path(&mut a, port);
+            probe_backend_and_source_address(&mut a, port);
         }
         a.advance_seconds(300);
         b.advance_seconds(300);
@@ -424,7 +430,8 @@ fn active_active_flow_stays_tracked_everywhere_while_it_is_active() {
 
 #[test]
 fn active_active_node_without_a_lease_expires_idle_flows() {
-    let [(mut a, from_a), (mut b, _)] = active_active_pair(vec![service_in_transition(Mode::Dsr)]);
+    let [(mut a, from_a), (mut b, _)] =
+        active_active_pair(vec![service_with_changed_maglev_table(Mode::Dsr)]);
     b.set_lease(false, false);
     for port in 2000..2100 {
         open_flow(&mut a, port, Mode::Dsr);
@@ -441,7 +448,8 @@ fn active_active_node_without_a_lease_expires_idle_flows() {
 
 #[test]
 fn active_active_flow_stays_tracked_on_its_original_node_after_moving() {
-    let [(mut a, from_a), (mut b, from_b)] = active_active_pair(vec![service_in_transition(Mode::Dsr)]);
+    let [(mut a, from_a), (mut b, from_b)] =
+        active_active_pair(vec![service_with_changed_maglev_table(Mode::Dsr)]);
     for port in 2000..2100 {
         open_flow(&mut a, port, Mode::Dsr);
     }
@@ -450,7 +458,7 @@ fn active_active_flow_stays_tracked_on_its_original_node_after_moving() {
     assert!(remembered > 20);
     for _ in 0..40 {
         for port in 2000..2100 {
-            observe_flow_path(&mut b, port);
+            probe_backend_and_source_address(&mut b, port);
         }
         a.advance_seconds(300);
         b.advance_seconds(300);
@@ -489,7 +497,8 @@ fn sorted_flows(world: &TestNode) -> Vec<(SocketAddr, u32, Option<SocketAddr>)> 
 /// updates.
 #[test]
 fn owner_adopts_missing_flows_and_ignores_remote_removals() {
-    let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(Mode::Dsr)]);
+    let (mut owner, outbox, mut standby) =
+        owner_and_standby(vec![service_with_changed_maglev_table(Mode::Dsr)]);
     for port in 2000..2100 {
         open_flow(&mut owner, port, Mode::Dsr);
     }
@@ -551,7 +560,7 @@ proptest! {
         mode in prop::sample::select(vec![Mode::Dsr, Mode::NatTransparent, Mode::Nat]),
         steps in prop::collection::vec((0u8..8, 0u16..12), 1..120),
     ) {
-        let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
+        let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_with_changed_maglev_table(mode)]);
         let mut open_flows: HashMap<u16, (u8, SocketAddr)> = HashMap::new();
         for (what, n) in steps {
             let port = 3000 + n * 7;
@@ -572,7 +581,7 @@ proptest! {
                     standby.engine.adopt_flow_updates(&outbox.take(), 3, standby.now);
                 }
                 _ if open_flows.contains_key(&port) => {
-                    prop_assert_eq!(observe_flow_path(&mut owner, port), open_flows[&port]);
+                    prop_assert_eq!(probe_backend_and_source_address(&mut owner, port), open_flows[&port]);
                 }
                 _ => {}
             }
@@ -583,7 +592,7 @@ proptest! {
         prop_assert_eq!(&sent, &sorted_flows(&standby));
         fail_over(&mut owner, &mut standby);
         for (port, before) in open_flows {
-            prop_assert_eq!(observe_flow_path(&mut standby, port), before, "{}", port);
+            prop_assert_eq!(probe_backend_and_source_address(&mut standby, port), before, "{}", port);
         }
     }
 }

@@ -76,7 +76,7 @@ fn expect_forwarded(world: &mut TestNode, frame: &[u8], port: Port) -> Vec<u8> {
 #[test]
 fn fragments_follow_the_first_fragment_in_both_directions() {
     for mode in [Mode::Dsr, Mode::Nat, Mode::NatTransparent] {
-        for v6 in IS_V6_CASES {
+        for v6 in IPV4_AND_IPV6_CASES {
             for protocol in PROTOCOLS {
                 let mut world = TestNode::new(vec![service_plan(mode, v6, protocol, 3)]);
                 let whole = client_request(protocol, v6).flags(SYN).payload_len(1300).build();

@@ -95,7 +95,7 @@ fn quoted_endpoints(packet: &[u8], v6: bool, whole: bool) -> (SocketAddr, Socket
 
 /// Returns `packet` in two forms that an ICMP error may quote: truncated after 8 bytes of layer-4
 /// data (the minimum of RFC 792), and complete.
-fn short_and_full_quotes(packet: &[u8], v6: bool) -> [(Vec<u8>, bool); 2] {
+fn truncated_and_full_icmp_payloads(packet: &[u8], v6: bool) -> [(Vec<u8>, bool); 2] {
     let head = if v6 { 48 } else { 28 };
     [(packet[..head].to_vec(), false), (packet.to_vec(), true)]
 }
@@ -111,7 +111,7 @@ fn expect_forwarded(world: &mut TestNode, frame: &[u8], port: Port) -> (Port, Ve
 #[test]
 fn icmp_error_about_a_response_reaches_the_backend() {
     for mode in [Mode::Dsr, Mode::Nat, Mode::NatTransparent] {
-        for v6 in IS_V6_CASES {
+        for v6 in IPV4_AND_IPV6_CASES {
             for (protocol, several) in PROTOCOLS.into_iter().flat_map(|p| [(p, false), (p, true)]) {
                 let service = service_plan(mode, v6, protocol, 3);
                 let mut world = TestNode::new(vec![if several { with_port_range(service) } else { service }]);
@@ -124,7 +124,7 @@ fn icmp_error_about_a_response_reaches_the_backend() {
                     let answer = TestPacket::new(protocol, SocketAddr::new(vip(v6), 80), client)
                         .payload_len(100)
                         .build();
-                    for (quoted, whole) in short_and_full_quotes(&answer[14..], v6) {
+                    for (quoted, whole) in truncated_and_full_icmp_payloads(&answer[14..], v6) {
                         let error = packet_too_big_frame(router_address(v6), vip(v6), OWN_MAC, &quoted);
                         let (out, sent) = expect_forwarded(&mut world, &error, Port::Service);
                         assert_eq!(sent[..6], there.eth_dst, "the error must reach the flow's backend");
@@ -162,14 +162,14 @@ fn icmp_error_about_a_response_reaches_the_backend() {
 #[test]
 fn an_error_about_a_forwarded_packet_reaches_the_client() {
     for mode in [Mode::Nat, Mode::NatTransparent] {
-        for v6 in IS_V6_CASES {
+        for v6 in IPV4_AND_IPV6_CASES {
             for (protocol, several) in PROTOCOLS.into_iter().flat_map(|p| [(p, false), (p, true)]) {
                 let service = service_plan(mode, v6, protocol, 3);
                 let mut world = TestNode::new(vec![if several { with_port_range(service) } else { service }]);
                 let mut forwarded_packet = client_request(protocol, v6).flags(SYN).payload_len(100).build();
                 world.process(&mut forwarded_packet, OffloadMetadata::default(), Port::Service);
                 let there = ParsedFrame::parse(&forwarded_packet);
-                for (quoted, whole) in short_and_full_quotes(&forwarded_packet[14..], v6) {
+                for (quoted, whole) in truncated_and_full_icmp_payloads(&forwarded_packet[14..], v6) {
                     let inside_router = backend_address(mode, v6, 20);
                     let error = packet_too_big_frame(inside_router, there.src.ip(), INSIDE_MAC, &quoted);
                     let (out, sent) = expect_forwarded(&mut world, &error, Port::Inside);
@@ -186,7 +186,7 @@ fn an_error_about_a_forwarded_packet_reaches_the_client() {
 
 #[test]
 fn icmp_error_without_a_matching_flow_is_not_forwarded() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         let mut world = TestNode::new(vec![service_plan(Mode::Nat, v6, Protocol::Tcp, 3)]);
         let answer = TestPacket::new(Protocol::Tcp, SocketAddr::new(vip(v6), 80), client_address(v6)).build()
             [14..]
@@ -225,7 +225,7 @@ fn icmp_error_without_a_matching_flow_is_not_forwarded() {
 
 #[test]
 fn echo_request_to_the_vip_is_answered_while_the_lease_is_held() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         let mut world = TestNode::new(vec![service_plan(Mode::Dsr, v6, Protocol::Tcp, 1)]);
         let data: Vec<u8> = (0..57).collect();
         let ethernet = PacketBuilder::ethernet2(ROUTER_MAC, OWN_MAC);

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 #[test]
 fn dsr_changes_the_macs_and_nothing_else() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         for protocol in PROTOCOLS {
             let mut world = TestNode::new(vec![service_plan(Mode::Dsr, v6, protocol, 3)]);
             let frame = client_request(protocol, v6).flags(SYN).ttl(1).build();
@@ -36,7 +36,7 @@ fn dsr_changes_the_macs_and_nothing_else() {
 
 #[test]
 fn nat_rewrites_both_directions() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         for protocol in PROTOCOLS {
             let mut world = TestNode::new(vec![service_plan(Mode::Nat, v6, protocol, 3)]);
             let (port, there) =
@@ -77,7 +77,7 @@ fn nat_rewrites_both_directions() {
 
 #[test]
 fn nat_transparent_rewrites_both_directions_without_tracking() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         for protocol in PROTOCOLS {
             let mut service = service_plan(Mode::NatTransparent, v6, protocol, 3);
             service.track_udp = false;
@@ -123,7 +123,7 @@ fn unrelated_packets_from_a_transparent_backend_are_left_to_the_kernel() {
 #[test]
 fn nothing_is_forwarded_without_a_lease() {
     for mode in [Mode::Dsr, Mode::Nat, Mode::NatTransparent] {
-        for v6 in IS_V6_CASES {
+        for v6 in IPV4_AND_IPV6_CASES {
             for protocol in PROTOCOLS {
                 let mut world = TestNode::new(vec![service_plan(mode, v6, protocol, 2)]);
                 let (_, there) =
@@ -135,7 +135,10 @@ fn nothing_is_forwarded_without_a_lease() {
                     assert_eq!(world.send_frame(&frame), FrameOutcome::Dropped("no_lease"));
                 }
                 let leases = world.engine.leases();
-                assert!(leases.take_misdirected_flag(GROUP_ID) && !leases.take_misdirected_flag(GROUP_ID));
+                assert!(
+                    leases.take_packet_without_lease_flag(GROUP_ID)
+                        && !leases.take_packet_without_lease_flag(GROUP_ID)
+                );
                 if mode != Mode::Dsr {
                     let answer = TestPacket::new(protocol, there.dst, there.src).via_inside_interface();
                     assert_eq!(
@@ -178,7 +181,7 @@ fn frames_for_other_destinations_are_left_to_the_kernel() {
 /// final hop.
 #[test]
 fn vip_port_without_a_service_behaves_like_a_closed_port() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         let mut world = TestNode::new(vec![service_plan(Mode::Dsr, v6, Protocol::Tcp, 1)]);
         let mut port = client_request(Protocol::Tcp, v6);
         port.dst.set_port(81);
@@ -231,7 +234,7 @@ fn unresolved_neighbour_queues_the_frame_and_missing_route_drops_it() {
 
 #[test]
 fn expired_ttl_in_nat_mode_triggers_time_exceeded() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         let mut world = TestNode::new(vec![service_plan(Mode::Nat, v6, Protocol::Udp, 1)]);
         let frame = client_request(Protocol::Udp, v6).ttl(1).build();
         let reply = world.send_frame(&frame).expect_reply();
@@ -247,7 +250,7 @@ fn expired_ttl_in_nat_mode_triggers_time_exceeded() {
 
 #[test]
 fn packet_above_the_egress_mtu_triggers_packet_too_big() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         for mode in [Mode::Dsr, Mode::Nat, Mode::NatTransparent] {
             let mut world = TestNode::new(vec![service_plan(mode, v6, Protocol::Tcp, 1)]);
             for port in [Port::Service, Port::Inside] {
@@ -271,7 +274,7 @@ fn packet_above_the_egress_mtu_triggers_packet_too_big() {
 
 #[test]
 fn gso_frame_is_forwarded_whole_and_counted_as_its_segments() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         for mode in [Mode::Nat, Mode::NatTransparent] {
             let mut world = TestNode::new(vec![service_plan(mode, v6, Protocol::Tcp, 1)]);
             world.send_frame(&client_request(Protocol::Tcp, v6).flags(SYN).build()).expect_sent();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::{EstimatorWindows, FlowCache, HYPERLOGLOG_REGISTER_COUNT, OffloadedTraffic, Port};
+use crate::engine::{FlowCache, FlowCountHyperLogLog, HYPERLOGLOG_REGISTER_COUNT, OffloadedTraffic, Port};
 use crate::flow::{Flow, FlowKey};
 use crate::lane::FlowFilter;
 use crate::plan::*;
@@ -147,7 +147,7 @@ fn ebpf_counters_are_added_to_engine_counters() {
         return_packets: 2,
         return_bytes: 200,
         new_flows: 1,
-        flow_estimator: Some(EstimatorWindows {
+        flow_estimator: Some(FlowCountHyperLogLog {
             newest_window_number: window,
             hyperloglog_registers: registers,
         }),

@@ -9,7 +9,7 @@ use crate::engine::half_open::MAX_HALF_OPEN;
 use crate::engine::{
     FIRST_UPPER_SNAT_PORT, FlowCache, FlowEvent, FlowSnatBinding, FlowUpdate, Port, SnatReservation, Verdict,
 };
-use crate::flow::{BackendKey, Direction, Flow, FlowKey, SegmentKind, advance_two_way_state};
+use crate::flow::{BackendKey, Direction, Flow, FlowKey, SegmentKind, advance_bidirectional_flow_state};
 use crate::lane::FlowFilter;
 use crate::plan::*;
 use crate::time::BootTime;
@@ -149,7 +149,8 @@ fn backend_key_for_port(snat_port: u16) -> BackendKey {
 /// Returns the event that the eBPF program would report next for the flow of `event`, after the TCP
 /// segment `segment` has arrived.
 fn next_flow_event(event: &FlowEvent, segment: SegmentKind, direction: Direction) -> FlowEvent {
-    let (progress, ..) = advance_two_way_state(event.encoded_flow_state, segment, direction).unwrap();
+    let (progress, ..) =
+        advance_bidirectional_flow_state(event.encoded_flow_state, segment, direction).unwrap();
     let version = if progress == event.encoded_flow_state {
         event.state_version
     } else {

@@ -29,7 +29,7 @@ fn request_to_port(protocol: Protocol, v6: bool, port: u16) -> TestPacket {
 #[test]
 fn port_range_service_preserves_the_port_in_both_directions() {
     for mode in [Mode::Dsr, Mode::Nat, Mode::NatTransparent] {
-        for v6 in IS_V6_CASES {
+        for v6 in IPV4_AND_IPV6_CASES {
             for protocol in PROTOCOLS {
                 let mut world = TestNode::new(vec![port_range_service(mode, v6, protocol)]);
                 for port in [PORT_RANGE.0, 15_060, PORT_RANGE.1] {

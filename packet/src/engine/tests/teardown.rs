@@ -47,7 +47,7 @@ fn run_for_ms(node: &mut TestNode, ms: u64) -> Vec<GeneratedSegment> {
     generated
 }
 
-fn tracking_service(mode: Mode, v6: bool) -> ServicePlan {
+fn service_with_tcp_tracking(mode: Mode, v6: bool) -> ServicePlan {
     ServicePlan { track_tcp: true, ..service_plan(mode, v6, Protocol::Tcp, 1) }
 }
 
@@ -77,8 +77,8 @@ fn set_backend_alive(node: &mut TestNode, service: &ServicePlan, alive: bool) {
 
 #[test]
 fn response_to_a_teardown_probe_resets_client_and_backend() {
-    for (mode, v6) in FORWARDING_MODES.into_iter().flat_map(|mode| IS_V6_CASES.map(|v6| (mode, v6))) {
-        let service = tracking_service(mode, v6);
+    for (mode, v6) in FORWARDING_MODES.into_iter().flat_map(|mode| IPV4_AND_IPV6_CASES.map(|v6| (mode, v6))) {
+        let service = service_with_tcp_tracking(mode, v6);
         let mut node = TestNode::new(vec![service.clone()]);
         let (src, dst) = open_connection(&mut node, mode, v6, client_address(v6).port());
         assert_eq!(run_for_ms(&mut node, 1000), []);
@@ -108,7 +108,7 @@ fn response_to_a_teardown_probe_resets_client_and_backend() {
 #[test]
 fn backend_is_reset_although_its_client_has_vanished() {
     for mode in [Mode::Nat, Mode::NatTransparent] {
-        let service = tracking_service(mode, false);
+        let service = service_with_tcp_tracking(mode, false);
         let mut node = TestNode::new(vec![service.clone()]);
         let ends = open_connection(&mut node, mode, false, 40_000);
         set_backend_alive(&mut node, &service, false);
@@ -126,7 +126,7 @@ fn backend_is_reset_although_its_client_has_vanished() {
 
 #[test]
 fn returning_backend_is_reset_and_its_old_connection_stays_closed() {
-    let service = tracking_service(Mode::Dsr, false);
+    let service = service_with_tcp_tracking(Mode::Dsr, false);
     let mut node = TestNode::new(vec![service.clone()]);
     let (src, dst) = open_connection(&mut node, Mode::Dsr, false, 40_000);
     set_backend_alive(&mut node, &service, false);
@@ -146,7 +146,7 @@ fn returning_backend_is_reset_and_its_old_connection_stays_closed() {
 
 #[test]
 fn connection_teardown_is_paced_and_ends_without_any_response() {
-    let service = tracking_service(Mode::Nat, false);
+    let service = service_with_tcp_tracking(Mode::Nat, false);
     let mut node = TestNode::new(vec![service.clone()]);
     for port in 1..=2000 {
         open_connection(&mut node, Mode::Nat, false, port);
@@ -166,7 +166,7 @@ fn connection_teardown_is_paced_and_ends_without_any_response() {
 
 #[test]
 fn only_the_owner_closes_connections() {
-    let service = tracking_service(Mode::Nat, false);
+    let service = service_with_tcp_tracking(Mode::Nat, false);
     let mut node = TestNode::new(vec![service.clone()]);
     open_connection(&mut node, Mode::Nat, false, 40_000);
     node.set_lease(false, false);
@@ -178,7 +178,7 @@ fn only_the_owner_closes_connections() {
 
 #[test]
 fn connection_teardown_continues_after_a_short_loss_of_the_lease() {
-    let service = tracking_service(Mode::Nat, false);
+    let service = service_with_tcp_tracking(Mode::Nat, false);
     let mut node = TestNode::new(vec![service.clone()]);
     let (_, backend) = open_connection(&mut node, Mode::Nat, false, 40_000);
     set_backend_alive(&mut node, &service, false);
@@ -192,7 +192,8 @@ fn connection_teardown_continues_after_a_short_loss_of_the_lease() {
 #[test]
 fn teardown_probes_skip_half_open_connections_and_other_policies() {
     for dead_backend in [DeadBackendPolicy::Keep, DeadBackendPolicy::Rehash, DeadBackendPolicy::Reset] {
-        let service = ServicePlan { dead_backend_policy: dead_backend, ..tracking_service(Mode::Nat, false) };
+        let service =
+            ServicePlan { dead_backend_policy: dead_backend, ..service_with_tcp_tracking(Mode::Nat, false) };
         let mut node = TestNode::new(vec![service.clone()]);
         node.send_frame(&client_request(Protocol::Tcp, false).flags(SYN).build()).expect_sent();
         if dead_backend != DeadBackendPolicy::Reset {

@@ -80,7 +80,7 @@ pub(super) fn decapsulate(frame: &[u8], kind: Encapsulation) -> Vec<u8> {
 #[test]
 fn tunnel_carries_the_client_packet_unchanged() {
     for kind in ENCAPSULATIONS {
-        for (v6, protocol) in IS_V6_CASES.into_iter().flat_map(|v6| PROTOCOLS.map(|p| (v6, p))) {
+        for (v6, protocol) in IPV4_AND_IPV6_CASES.into_iter().flat_map(|v6| PROTOCOLS.map(|p| (v6, p))) {
             let mut world = node_with_tunnel_service(kind, v6, protocol);
             let frame = client_request(protocol, v6).flags(SYN).ttl(1).build();
             let sent =
@@ -97,7 +97,7 @@ fn tunnel_carries_the_client_packet_unchanged() {
 #[test]
 fn gso_frame_is_segmented_before_encapsulation() {
     for kind in ENCAPSULATIONS {
-        for (v6, protocol) in IS_V6_CASES.into_iter().flat_map(|v6| PROTOCOLS.map(|p| (v6, p))) {
+        for (v6, protocol) in IPV4_AND_IPV6_CASES.into_iter().flat_map(|v6| PROTOCOLS.map(|p| (v6, p))) {
             let mut world = node_with_tunnel_service(kind, v6, protocol);
             let frame = client_request(protocol, v6).flags(FIN_ACK).payload_len(2500).build();
             let (l4, header, at) =

@@ -103,7 +103,7 @@ fn ipv4_packet_without_df_is_fragmented_before_encapsulation() {
 
 #[test]
 fn router_error_is_relayed_to_the_client_and_lowers_the_tunnel_mtu() {
-    for (kind, v6) in ENCAPSULATIONS.into_iter().flat_map(|kind| IS_V6_CASES.map(|v6| (kind, v6))) {
+    for (kind, v6) in ENCAPSULATIONS.into_iter().flat_map(|kind| IPV4_AND_IPV6_CASES.map(|v6| (kind, v6))) {
         let mut world = node_with_one_backend(kind, v6);
         let (request, inner_mtu) = (client_frame_with_ip_len(v6, 1440), 1400 - kind.overhead(v6));
         let sent = send_through_tunnel(&mut world, &request).remove(0);
@@ -167,7 +167,7 @@ fn ipv6_tunnel_carries_1280_bytes_over_any_link() {
 
 #[test]
 fn error_about_a_packet_that_was_never_sent_is_ignored() {
-    for v6 in IS_V6_CASES {
+    for v6 in IPV4_AND_IPV6_CASES {
         let mut world = node_with_one_backend(Encapsulation::Ipip, v6);
         let sent = send_through_tunnel(&mut world, &client_frame_with_ip_len(v6, 1440)).remove(0);
         // Forge the quoted packet by changing the last byte of one address. The offsets select the

@@ -24,7 +24,7 @@ impl FlowTable {
     ///
     /// # Panics
     /// The flow has been removed.
-    pub fn apply_offloaded_change(
+    pub fn apply_ebpf_flow_state_change(
         &mut self,
         id: FlowId,
         bits: u8,
@@ -127,13 +127,13 @@ impl FlowTable {
 impl Flow {
     /// Returns whether another node's flow has the same backend, SNAT binding and state as this
     /// one.
-    pub(crate) fn has_same_route_and_state(&self, new: &NewFlow, bits: u8) -> bool {
-        self.has_same_route(new) && self.tracking_state.to_bits() == bits
+    pub(crate) fn matches_backend_snat_and_state(&self, new: &NewFlow, bits: u8) -> bool {
+        self.has_same_backend_and_snat(new) && self.tracking_state.to_bits() == bits
     }
 
     /// Returns whether `new`, a flow from another node, has the same backend and the same SNAT
     /// address and port as this flow.
-    pub(crate) fn has_same_route(&self, new: &NewFlow) -> bool {
+    pub(crate) fn has_same_backend_and_snat(&self, new: &NewFlow) -> bool {
         self.backend_state_index == new.backend && self.backend_key() == new.backend_key
     }
 }

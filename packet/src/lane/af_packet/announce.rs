@@ -28,7 +28,7 @@ pub struct Announcements {
     /// Addresses that other hosts use as their gateway.
     gateway_addresses: HashSet<IpAddr>,
     /// The VIP groups for which the daemon has requested announcements.
-    started_groups: HashSet<u32>,
+    groups_being_announced: HashSet<u32>,
     due_announcements: Vec<Announcement>,
     sent_count: u64,
     conflict_logged_at: Option<BootTime>,
@@ -42,7 +42,7 @@ impl Announcements {
             schedules: std::array::from_fn(|_| Announcer::new(refresh)),
             addresses: BTreeMap::new(),
             gateway_addresses: HashSet::new(),
-            started_groups: HashSet::new(),
+            groups_being_announced: HashSet::new(),
             due_announcements: Vec::new(),
             sent_count: 0,
             conflict_logged_at: None,
@@ -63,12 +63,12 @@ impl Announcements {
         now: BootTime,
     ) {
         self.gateway_addresses = gateway_addresses;
-        self.reassign_ports(owned, now);
+        self.reassign_addresses_to_interfaces(owned, now);
     }
 
     /// Determines again on which interface each address is announced, for example after the
     /// interfaces' own addresses have changed.
-    pub fn reassign_ports(&mut self, owned: Vec<OwnedAddress>, now: BootTime) {
+    pub fn reassign_addresses_to_interfaces(&mut self, owned: Vec<OwnedAddress>, now: BootTime) {
         self.addresses.clear();
         for o in owned {
             let lists = self.addresses.entry(o.vip_group_id).or_default();
@@ -80,7 +80,7 @@ impl Announcements {
         }
         let addresses = &self.addresses;
         let schedules = &mut self.schedules;
-        self.started_groups.retain(|group| {
+        self.groups_being_announced.retain(|group| {
             let lists = addresses.get(group);
             for (p, schedule) in schedules.iter_mut().enumerate() {
                 schedule.update_group(*group, lists.map(|l| l[p].clone()).unwrap_or_default(), now);
@@ -96,7 +96,7 @@ impl Announcements {
                 if *group as usize % MAX_GROUPS != cell {
                     continue;
                 }
-                self.started_groups.insert(*group);
+                self.groups_being_announced.insert(*group);
                 for (p, schedule) in self.schedules.iter_mut().enumerate() {
                     let left_out = schedule.start_group(*group, lists[p].iter().copied(), now);
                     if left_out > 0 {
@@ -115,7 +115,7 @@ impl Announcements {
     /// Restarts the announcements on `port` as after a failover, because its MAC address has
     /// changed.
     pub fn restart_on_interface(&mut self, port: Port, now: BootTime) {
-        let started = &self.started_groups;
+        let started = &self.groups_being_announced;
         for (group, lists) in self.addresses.iter().filter(|(group, _)| started.contains(group)) {
             self.schedules[port as usize].start_group(*group, lists[port as usize].iter().copied(), now);
         }
@@ -210,7 +210,7 @@ mod tests {
     impl AnnouncementFixture {
         fn new() -> AnnouncementFixture {
             let mut announcements = Announcements::new(
-                Port::all_for_inside_networks(1),
+                Port::ports_for_inside_network_count(1),
                 crate::announce::DEFAULT_REFRESH_INTERVAL,
             );
             announcements.set_addresses(

@@ -73,7 +73,7 @@ pub struct EngineThreadShared {
     pub health_change_waker: OnceLock<Waker>,
     /// Explains why the tc filter that hides forwarded frames from the host's network stack is not
     /// attached. It is `None` if there is no such problem.
-    pub duplicate_filter_error: ArcSwapOption<String>,
+    pub duplicate_forwarding_filter_error: ArcSwapOption<String>,
     /// Address conflicts: other hosts that have claimed our addresses.
     pub address_conflicts: ConflictLog,
     /// Health checks that are sent through tunnels.
@@ -95,7 +95,7 @@ impl EngineThreadShared {
             plan_revision: AtomicU64::new(0),
             forwarding_error: ArcSwapOption::empty(),
             health_change_waker: OnceLock::new(),
-            duplicate_filter_error: ArcSwapOption::empty(),
+            duplicate_forwarding_filter_error: ArcSwapOption::empty(),
             address_conflicts: ConflictLog::default(),
             tunnelled_checks: TunnelledChecks::default(),
             pending_announcements: Default::default(),

@@ -2,7 +2,7 @@
 //! connections to a dead backend.
 
 use super::neighbour_queue::QueuedFrame;
-use super::run::{EngineThread, HostDelivery, is_addressed_to_host, own_mac, prepend_vnet_header};
+use super::run::{EngineThread, HostStackFrameSender, is_addressed_to_host, own_mac, prepend_vnet_header};
 use crate::engine::GeneratedFrame;
 use crate::lane::virtio_net::VNET_HDR_LEN;
 use crate::time::BootTime;
@@ -28,7 +28,7 @@ impl EngineThread {
                     self.neighbour_queue.enqueue(port, next_hop, queued, BootTime::now());
                 }
             } else if is_addressed_to_host(&bytes, own_mac(&self.engine, port)) {
-                let to = HostDelivery {
+                let to = HostStackFrameSender {
                     host_port: &mut self.host_tun_device,
                     engine: &mut self.engine,
                     next_hops: &self.next_hops,

@@ -71,7 +71,7 @@ pub struct AfPacketDataPath {
     /// plans are installed one at a time.
     forwarding_tables: Mutex<Arc<ForwardingTables>>,
     last_counters: Mutex<Counters>,
-    unrouted_counter: UnroutedPacketCounter,
+    unrouted_packet_counter: UnroutedPacketCounter,
     flow_updates: FlowUpdateReceiver,
     /// The routes from local processes into the data path, or the reason why they are unavailable.
     local_routes: Result<LocalRoutes, String>,
@@ -93,14 +93,14 @@ impl AfPacketDataPath {
     /// # Errors
     /// A preflight check or a system call failed.
     pub fn start(config: AfPacketConfig) -> Result<AfPacketDataPath, DataPathError> {
-        Self::start_with_fast_path(config, |_| Ok(FastPathParts::without_program()))
+        Self::start_with_fast_path(config, |_| Ok(EbpfFastPathComponents::without_ebpf_fast_path()))
     }
 
     /// Like [`AfPacketDataPath::start`], but as the slow path behind an eBPF program. `kernel` sets
     /// up that program after the preflight checks have passed.
     pub(crate) fn start_with_fast_path(
         config: AfPacketConfig,
-        kernel: impl FnOnce(&netlink::NetlinkHandle) -> Result<FastPathParts, DataPathError>,
+        kernel: impl FnOnce(&netlink::NetlinkHandle) -> Result<EbpfFastPathComponents, DataPathError>,
     ) -> Result<AfPacketDataPath, DataPathError> {
         for finding in check::run_preflight_checks(&config) {
             match finding.severity {
@@ -135,12 +135,12 @@ impl AfPacketDataPath {
         let net = watch.handle();
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .map_err(|e| system("failed to create an eventfd")(e.into()))?;
-        let FastPathParts { leases, lease_map, fast_path: kernel, ebpf_flow_table_writer: cache } =
+        let EbpfFastPathComponents { leases, lease_map, fast_path: kernel, ebpf_flow_table_writer: cache } =
             kernel(&net)?;
         let shared = Arc::new(EngineThreadShared::new(wake, leases));
         let (commands, receiver) = bounded(MAX_QUEUED_COMMANDS);
         let lease_map_fd = lease_map.as_ref().ok().and_then(|fd| fd.try_clone().ok());
-        let (port, host) = match create_host_port(&config, &shared, &net, lease_map) {
+        let (port, host) = match create_tun_device_and_routes(&config, &shared, &net, lease_map) {
             Ok((port, routes)) => (Some(port), Ok(routes)),
             Err(error) => {
                 tracing::warn!(%error, "failed to set up the TUN device for local traffic: backends and clients on this machine \
@@ -163,7 +163,7 @@ impl AfPacketDataPath {
             netlink_watcher: watch,
             forwarding_tables: Mutex::default(),
             last_counters: Mutex::default(),
-            unrouted_counter: UnroutedPacketCounter::new(),
+            unrouted_packet_counter: UnroutedPacketCounter::new(),
             flow_updates: updates,
             local_routes: host,
             lease_map_fd,
@@ -181,7 +181,7 @@ impl AfPacketDataPath {
 }
 
 /// The additional components that the data path uses when it runs behind an eBPF program.
-pub(crate) struct FastPathParts {
+pub(crate) struct EbpfFastPathComponents {
     /// The lease table, which the eBPF program reads too.
     pub leases: Arc<LeaseTable>,
     /// The BPF map that contains the lease table, or the reason why there is none.
@@ -192,24 +192,29 @@ pub(crate) struct FastPathParts {
     pub ebpf_flow_table_writer: Option<Box<dyn FlowCache>>,
 }
 
-impl FastPathParts {
+impl EbpfFastPathComponents {
     /// Returns the components for an `af_packet` data path without an eBPF fast path. The leases
     /// are still stored in a BPF map if possible, because that is required to assign VIPs to the
     /// host (local delivery).
-    fn without_program() -> FastPathParts {
+    fn without_ebpf_fast_path() -> EbpfFastPathComponents {
         let created = LeaseMap::new().and_then(|map| Ok((map.fd().try_clone()?, map)));
         let (leases, lease_map) = match created {
-            Ok((fd, map)) => (LeaseTable::with_shared_cells(Arc::new(map)), Ok(fd)),
+            Ok((fd, map)) => (LeaseTable::with_ebpf_shared_memory(Arc::new(map)), Ok(fd)),
             Err(error) => {
                 (LeaseTable::new(), Err(format!("failed to create a BPF map, which needs CAP_BPF: {error}")))
             }
         };
-        FastPathParts { leases: Arc::new(leases), lease_map, fast_path: None, ebpf_flow_table_writer: None }
+        EbpfFastPathComponents {
+            leases: Arc::new(leases),
+            lease_map,
+            fast_path: None,
+            ebpf_flow_table_writer: None,
+        }
     }
 }
 
 /// Creates the TUN device to the host itself and starts the thread that manages its routes.
-fn create_host_port(
+fn create_tun_device_and_routes(
     config: &AfPacketConfig,
     shared: &EngineThreadShared,
     net: &netlink::NetlinkHandle,
@@ -253,7 +258,7 @@ fn build_engine_thread(
                 return Err(error);
             }
             missing = Some(error.to_string());
-            return Ok(run::missing_port_config());
+            return Ok(run::placeholder_interface_config());
         };
         let listen = kernel.as_ref().and_then(|b| b.punt_device(port)).unwrap_or(link.index);
         let attachment = SocketInterface { name, send_ifindex: link.index, receive_ifindex: listen };
@@ -300,7 +305,7 @@ fn build_engine_thread(
         kernel.on_next_hops_changed(&engine, &hops, BootTime::now());
     }
     shared.iteration_started_at.store(BootTime::now().0, Ordering::Relaxed);
-    let ports = Port::all_for_inside_networks(config.inside_interfaces.len());
+    let ports = Port::ports_for_inside_network_count(config.inside_interfaces.len());
     Ok(EngineThread {
         shared_state: Arc::clone(shared),
         commands,
@@ -403,14 +408,14 @@ impl PacketDataPath for AfPacketDataPath {
     }
 
     fn take_misdirected_traffic_flag(&self, group: u32) -> bool {
-        self.engine_thread_state.leases.take_misdirected_flag(group)
+        self.engine_thread_state.leases.take_packet_without_lease_flag(group)
     }
 
     fn counters(&self) -> Counters {
         match self.query_engine(EngineCommand::ReadCounters) {
             Some(mut counters) => {
-                let guarded = self.engine_thread_state.duplicate_filter_error.load().is_none();
-                counters.add_drops("not_routed", self.unrouted_counter.read_total(guarded));
+                let guarded = self.engine_thread_state.duplicate_forwarding_filter_error.load().is_none();
+                counters.add_drops("not_routed", self.unrouted_packet_counter.read_total(guarded));
                 *lock_ignoring_poison(&self.last_counters) = counters.clone();
                 counters
             }
@@ -504,7 +509,7 @@ impl PacketDataPath for AfPacketDataPath {
     fn double_forwarding(&self) -> Option<DuplicateKernelForwarding> {
         check::detect_double_forwarding(
             &self.config,
-            self.engine_thread_state.duplicate_filter_error.load_full()?.as_str(),
+            self.engine_thread_state.duplicate_forwarding_filter_error.load_full()?.as_str(),
         )
     }
 

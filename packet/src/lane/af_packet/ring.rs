@@ -180,7 +180,8 @@ impl RxRing {
         // SAFETY: `base` is the start of a slot, which is aligned to TPACKET_ALIGNMENT and begins
         // with this header. The status bit shows that the kernel has finished writing the slot and
         // will not touch it until it is released.
-        let head: libc::tpacket2_hdr = unsafe { self.ptr_at(base).cast::<libc::tpacket2_hdr>().read() };
+        let head: libc::tpacket2_hdr =
+            unsafe { self.ptr_at_ring_offset(base).cast::<libc::tpacket2_hdr>().read() };
         self.next_slot = (self.next_slot + 1) % self.slot_count;
         self.unreleased_slots += 1;
 
@@ -223,7 +224,7 @@ impl RxRing {
         // The slot belongs to us until `release_slots`, and `&mut self` ensures that there are no
         // other references into the ring.
         unsafe {
-            let frame = self.ptr_at(slot.frame_offset);
+            let frame = self.ptr_at_ring_offset(slot.frame_offset);
             let head = frame.sub(VNET_HDR_LEN);
             (
                 &mut *head.as_ptr().cast::<[u8; VNET_HDR_LEN]>(),
@@ -246,7 +247,7 @@ impl RxRing {
                 && slot.frame_offset + slot.len <= self.mapping.len()
         );
         // SAFETY: the assertion checked that the pointer stays inside the mapping.
-        let base = unsafe { self.ptr_at(slot.frame_offset).sub(VNET_HDR_LEN) };
+        let base = unsafe { self.ptr_at_ring_offset(slot.frame_offset).sub(VNET_HDR_LEN) };
         FrameBuffer { start_ptr: base.as_ptr(), len: len + VNET_HDR_LEN }
     }
 
@@ -266,7 +267,7 @@ impl RxRing {
         index / self.slots_per_block * RING_BLOCK_BYTES + index % self.slots_per_block * self.slot_bytes
     }
 
-    fn ptr_at(&self, offset: usize) -> NonNull<u8> {
+    fn ptr_at_ring_offset(&self, offset: usize) -> NonNull<u8> {
         debug_assert!(offset <= self.mapping.len());
         // SAFETY: callers pass offsets within the mapping or its end.
         unsafe { self.mapping.base().add(offset) }
@@ -275,7 +276,7 @@ impl RxRing {
     fn slot_status(&self, slot_base: usize) -> &AtomicU32 {
         // SAFETY: the first field of a slot is the 32-bit status word, aligned to 16; the kernel
         // and we access it by atomic loads and stores only.
-        unsafe { AtomicU32::from_ptr(self.ptr_at(slot_base).cast::<u32>().as_ptr()) }
+        unsafe { AtomicU32::from_ptr(self.ptr_at_ring_offset(slot_base).cast::<u32>().as_ptr()) }
     }
 }
 

@@ -101,7 +101,7 @@ pub struct DataPathCounters {
     truncated_frames: u64,
     /// The number of frames that earlier sockets, which are now closed, dropped because their
     /// receive ring was full.
-    closed_socket_ring_drops: u64,
+    rx_drops_of_closed_sockets: u64,
     /// The number of frames sent.
     sent_frames: u64,
 }
@@ -263,7 +263,7 @@ impl EngineThread {
                 tracing::warn!(interface = socket.interface_name(), error = %e, "failed to remove old addresses from the packet socket filter: forwarding is not affected");
             }
         }
-        self.update_duplicate_filter();
+        self.update_duplicate_forwarding_filter();
         self.join_multicast_groups();
         self.announcements.set_addresses(self.engine.owned_addresses(), gateway_addresses, now);
         self.shared_state.plan_revision.store(revision, Ordering::SeqCst);
@@ -271,12 +271,12 @@ impl EngineThread {
     }
 
     /// Updates the filter that hides the active forwarding plan's traffic from the host's stack.
-    fn update_duplicate_filter(&mut self) {
+    fn update_duplicate_forwarding_filter(&mut self) {
         let Some(guard) = &mut self.duplicate_forwarding_filter else { return };
         let interfaces = self.ports.iter().filter_map(|port| self.next_hops.ifindex(*port)).collect();
         let unguarded =
             guard.update_tc_filters(&self.filter_spec, self.next_hops.network_snapshot(), interfaces).err();
-        self.shared_state.duplicate_filter_error.store(unguarded.map(Arc::new));
+        self.shared_state.duplicate_forwarding_filter_error.store(unguarded.map(Arc::new));
     }
 
     fn join_multicast_groups(&mut self) {
@@ -308,7 +308,7 @@ impl EngineThread {
             if open != link.map(|l| l.index) {
                 moved = true;
                 if let Some(mut gone) = self.sockets[p].take() {
-                    self.stats.closed_socket_ring_drops += gone.ring_full_drops();
+                    self.stats.rx_drops_of_closed_sockets += gone.ring_full_drops();
                 }
             }
             let Some(link) = link else {
@@ -345,7 +345,7 @@ impl EngineThread {
             }
         }
         self.next_hops.set_network_snapshot(snapshot, indices);
-        self.update_duplicate_filter();
+        self.update_duplicate_forwarding_filter();
         if let Some(fast_path) = &mut self.fast_path {
             if changed || moved || self.fast_path_attach_failed {
                 let ports = Port::ALL.map(|p| indices[p as usize].and(self.engine.port_config(p)));
@@ -359,7 +359,7 @@ impl EngineThread {
             fast_path.on_next_hops_changed(&self.engine, &self.next_hops, now);
         }
         if changed {
-            self.announcements.reassign_ports(self.engine.owned_addresses(), now);
+            self.announcements.reassign_addresses_to_interfaces(self.engine.owned_addresses(), now);
         }
         if changed || moved {
             self.join_multicast_groups();
@@ -435,7 +435,7 @@ impl EngineThread {
                 Verdict::Forward { port: egress, lease_condition } => {
                     virtio_net::encode_vnet_header(&frame.offload, head);
                     if is_addressed_to_host(frame.bytes, own_mac(&self.engine, egress)) {
-                        let to = HostDelivery {
+                        let to = HostStackFrameSender {
                             host_port: &mut self.host_tun_device,
                             engine: &mut self.engine,
                             next_hops: &self.next_hops,
@@ -474,7 +474,7 @@ impl EngineThread {
         let reply = self.engine.reply_frame();
         if is_addressed_to_host(reply, own_mac(&self.engine, egress)) {
             let reply = reply.to_vec();
-            let to = HostDelivery {
+            let to = HostStackFrameSender {
                 host_port: &mut self.host_tun_device,
                 engine: &mut self.engine,
                 next_hops: &self.next_hops,
@@ -547,7 +547,7 @@ impl EngineThread {
             if let Some((answer, lease_condition)) =
                 reject_local_transparent_client(self.engine.forwarding_tables(), bytes, reaches_proxy)
             {
-                let to = HostDelivery {
+                let to = HostStackFrameSender {
                     host_port: &mut self.host_tun_device,
                     engine: &mut self.engine,
                     next_hops: &self.next_hops,
@@ -567,7 +567,7 @@ impl EngineThread {
                 Verdict::Forward { port: egress, lease_condition } => {
                     virtio_net::encode_vnet_header(&frame.offload, head);
                     if is_addressed_to_host(frame.bytes, own_mac(&self.engine, egress)) {
-                        let to = HostDelivery {
+                        let to = HostStackFrameSender {
                             host_port: &mut self.host_tun_device,
                             engine: &mut self.engine,
                             next_hops: &self.next_hops,
@@ -689,7 +689,7 @@ impl EngineThread {
             None => self.engine.counters(now),
         };
         let open: u64 = self.sockets.iter_mut().flatten().map(PacketSocket::ring_full_drops).sum();
-        counters.add_drops("ring_full", self.stats.closed_socket_ring_drops + open);
+        counters.add_drops("ring_full", self.stats.rx_drops_of_closed_sockets + open);
         counters.add_drops("truncated", self.stats.truncated_frames);
         counters.events.push(("frames_sent", self.stats.sent_frames));
         counters.events.push(("announcements_sent", self.announcements.sent_count()));
@@ -701,15 +701,15 @@ impl EngineThread {
 }
 
 /// Delivers frames to the host, and counts the frames that cannot be delivered.
-pub(super) struct HostDelivery<'a> {
+pub(super) struct HostStackFrameSender<'a> {
     pub(super) host_port: &'a mut Option<HostTunDevice>,
     pub(super) engine: &'a mut Engine,
     pub(super) next_hops: &'a NextHopResolver,
 }
 
-impl HostDelivery<'_> {
+impl HostStackFrameSender<'_> {
     pub(super) fn deliver(self, frame: &[u8], head: &[u8; VNET_HDR_LEN], lease_condition: LeaseCondition) {
-        let HostDelivery { host_port: host, engine, next_hops: hops } = self;
+        let HostStackFrameSender { host_port: host, engine, next_hops: hops } = self;
         let delivered = match host {
             Some(host) => host.deliver(frame, head, lease_condition, engine, hops),
             None => Err(DeliveryError::NotHostAddress),
@@ -759,7 +759,7 @@ pub fn open_socket(
 }
 
 /// Returns a placeholder port configuration for a missing interface.
-pub fn missing_port_config() -> PortConfig {
+pub fn placeholder_interface_config() -> PortConfig {
     PortConfig { mac: [0; 6], ifindex: 0, mtu: 1500, addresses: Vec::new() }
 }
 

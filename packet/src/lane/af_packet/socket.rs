@@ -45,7 +45,7 @@ pub struct PacketSocket {
     ifindex: u32,
     /// Whether the socket receives from the TAP device through which the eBPF program passes frames
     /// to user space, instead of from the interface itself.
-    receives_via_ebpf_tap: bool,
+    receives_from_tap_device: bool,
     ring: RxRing,
     send_batch: SendBatch,
     fd: OwnedFd,
@@ -109,7 +109,7 @@ impl PacketSocket {
         Ok(PacketSocket {
             interface_name: name.to_owned(),
             ifindex: index,
-            receives_via_ebpf_tap: via_punt_device,
+            receives_from_tap_device: via_punt_device,
             ring,
             send_batch: batch,
             fd,
@@ -142,7 +142,7 @@ impl PacketSocket {
     /// # Errors
     /// The kernel rejects the filter.
     pub fn set_filter(&self, filter_spec: &FilterSpec) -> io::Result<()> {
-        sys::attach_filter(self.fd.as_fd(), &mut filter_spec.to_bpf_program(self.receives_via_ebpf_tap))
+        sys::attach_filter(self.fd.as_fd(), &mut filter_spec.to_bpf_program(self.receives_from_tap_device))
     }
 
     /// Returns the number of frames lost to a full ring since the socket was opened.

@@ -66,7 +66,7 @@ impl DuplicateForwardingFilter {
         {
             return Ok(());
         }
-        let program = build_duplicate_drop_filter(filter_spec, &own);
+        let program = build_duplicate_forwarding_filter(filter_spec, &own);
         if program.len() > libc::BPF_MAXINSNS as usize {
             self.detach_filters();
             return Err(
@@ -105,7 +105,7 @@ impl Drop for DuplicateForwardingFilter {
 
 /// Generates a filter that drops packets to the data path's addresses and backends' replies to
 /// clients. Packets to the host's addresses `own` always pass.
-fn build_duplicate_drop_filter(filter_spec: &FilterSpec, own: &[IpAddr]) -> Vec<libc::sock_filter> {
+fn build_duplicate_forwarding_filter(filter_spec: &FilterSpec, own: &[IpAddr]) -> Vec<libc::sock_filter> {
     let mut p = ClassicBpfBuilder::default();
     p.ret_if_vlan_tagged(TC_ACTION_PASS);
     p.load(LoadWidth::HalfWord, 12);
@@ -199,7 +199,7 @@ mod tests {
         six.backends.truncate(1);
         six.backends[0].address = "2001:db8:1::5".parse().unwrap();
         plan.services.push(six);
-        let p = build_duplicate_drop_filter(
+        let p = build_duplicate_forwarding_filter(
             &FilterSpec::for_plan(&plan),
             &[HOST_ADDRESS.into(), "2001:db8::1".parse().unwrap()],
         );

@@ -58,7 +58,7 @@ impl AttachedFenceFilters {
         }
         for (index, direction) in unwanted {
             // This fails if the filter or its interface is already gone.
-            let _ = traffic_control::detach_fence(index, direction);
+            let _ = traffic_control::detach_vip_fencing_filter(index, direction);
         }
         self.attached_hooks.retain(|filter| wanted.contains(filter));
         self.hooks_rejected_by_kernel.retain(|filter| wanted.contains(filter));
@@ -68,9 +68,11 @@ impl AttachedFenceFilters {
             if self.attached_hooks.contains(&filter) && !reattach {
                 continue;
             }
-            let Err(error) =
-                traffic_control::attach_fence(index, program.fd(entry_point)?, tc_direction_for(entry_point))
-            else {
+            let Err(error) = traffic_control::attach_vip_fencing_filter(
+                index,
+                program.fd(entry_point)?,
+                tc_direction_for(entry_point),
+            ) else {
                 self.attached_hooks.insert(filter);
                 continue;
             };
@@ -95,7 +97,7 @@ impl AttachedFenceFilters {
 
     pub(super) fn detach_all(&mut self) {
         for (index, entry_point) in std::mem::take(&mut self.attached_hooks) {
-            let _ = traffic_control::detach_fence(index, tc_direction_for(entry_point));
+            let _ = traffic_control::detach_vip_fencing_filter(index, tc_direction_for(entry_point));
         }
     }
 }
@@ -108,7 +110,7 @@ impl AttachedFenceFilters {
 pub fn remove_leftover_fence_filters() -> io::Result<usize> {
     let snapshot = netlink::read_snapshot_once()?;
     Ok(all_tc_hooks(&snapshot)
-        .filter(|(index, to)| traffic_control::detach_fence(*index, *to).is_ok())
+        .filter(|(index, to)| traffic_control::detach_vip_fencing_filter(*index, *to).is_ok())
         .count())
 }
 

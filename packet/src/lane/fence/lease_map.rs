@@ -12,10 +12,10 @@ use crate::lease::{AtomicLeaseWords, EbpfSharedLeaseMemory};
 /// BPF map, and is never instantiated.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
-struct SharedMapValueBytes([u8; abi::SHARED_SIZE]);
+struct LeaseMapValueLayout([u8; abi::SHARED_SIZE]);
 
 // SAFETY: an array of bytes has no padding and no invalid bit patterns.
-unsafe impl Plain for SharedMapValueBytes {}
+unsafe impl Plain for LeaseMapValueLayout {}
 
 /// A BPF map that holds only the leases, in the same layout as the map `shared` of the `xdp` and
 /// `tc` data paths. The VIP fencing programs and the monitor process can therefore read the leases
@@ -33,7 +33,7 @@ impl LeaseMap {
     /// The kernel does not let this process create BPF maps.
     pub(crate) fn new() -> io::Result<LeaseMap> {
         let fd =
-            sys::create_map::<u32, SharedMapValueBytes>("leases", sys::TYPE_ARRAY, 1, sys::FLAG_MMAPABLE)?;
+            sys::create_map::<u32, LeaseMapValueLayout>("leases", sys::TYPE_ARRAY, 1, sys::FLAG_MMAPABLE)?;
         let leases = MappedArray::at_offset(fd.as_fd(), abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?;
         Ok(LeaseMap { fd, leases })
     }

@@ -23,7 +23,7 @@ use std::os::fd::OwnedFd;
 pub use self::filters::remove_leftover_fence_filters as remove_fence;
 use self::filters::{AttachedFenceFilters, FencedInterfaces};
 pub(crate) use self::lease_map::LeaseMap;
-use self::ports::AddressPolicy;
+use self::ports::VipLocalDeliveryPolicy;
 use self::program::FenceProgram;
 use super::config::AfPacketConfig;
 use super::kernel::abi::{self, FenceSettings, Plain};
@@ -45,7 +45,7 @@ pub(crate) struct LocalVipFence {
     filters: AttachedFenceFilters,
     fenced_interfaces: FencedInterfaces,
     /// The VIPs that are in the fencing programs' BPF map, each with its port rules.
-    policies_by_address: BTreeMap<IpAddr, AddressPolicy>,
+    policies_by_address: BTreeMap<IpAddr, VipLocalDeliveryPolicy>,
     ebpf_settings: FenceSettings,
     /// Whether the last attempt to attach the required filters succeeded.
     has_all_filters_attached: bool,

@@ -8,7 +8,7 @@ use crate::plan::{ForwardingPlan, LocalDelivery, PortRange, Protocol};
 
 /// The settings that determine which ports of one VIP are delivered to the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct AddressPolicy {
+pub(super) struct VipLocalDeliveryPolicy {
     group: u32,
     local_delivery: LocalDelivery,
     /// The ports of the load-balanced services on the address.
@@ -21,12 +21,12 @@ pub(super) struct AddressPolicy {
 pub(super) fn address_policies(
     plan: &ForwardingPlan,
     own_ports: &[(Protocol, u16)],
-) -> BTreeMap<IpAddr, AddressPolicy> {
+) -> BTreeMap<IpAddr, VipLocalDeliveryPolicy> {
     let mut policies = BTreeMap::new();
     for group in &plan.groups {
         let Some(delivery) = &group.local_delivery else { continue };
         for address in group.local_addresses() {
-            let policy = AddressPolicy {
+            let policy = VipLocalDeliveryPolicy {
                 group: group.id,
                 local_delivery: delivery.clone(),
                 load_balanced_ports: Vec::new(),
@@ -48,7 +48,7 @@ pub(super) fn address_policies(
     policies
 }
 
-impl AddressPolicy {
+impl VipLocalDeliveryPolicy {
     /// Builds the BPF map value that lists which ports of a VIP are delivered to the host. Ports of
     /// load-balanced services are never delivered. A port on which the daemon listens is delivered
     /// only if the configuration names it individually, not as part of a range.
@@ -98,7 +98,7 @@ mod tests {
 
     fn fence_rules_for_ports(everything: bool, ports: &[(Protocol, u16, u16)]) -> Box<FencedVip> {
         let range = |&(protocol, first, last): &(Protocol, u16, u16)| PortRange { protocol, first, last };
-        AddressPolicy {
+        VipLocalDeliveryPolicy {
             group: 7,
             local_delivery: LocalDelivery {
                 all_ports_and_protocols: everything,

@@ -48,11 +48,11 @@ impl FenceProgram {
     pub(super) fn load(leases: &OwnedFd) -> io::Result<FenceProgram> {
         let mut ebpf = Ebpf::load(FENCE_EBPF_OBJECT).map_err(|e| io::Error::other(format_error_chain(&e)))?;
         let open =
-            |name: &str| duplicate_map_fd(ebpf.map(name).ok_or_else(|| missing_from_object_error(name))?);
+            |name: &str| duplicate_map_fd(ebpf.map(name).ok_or_else(|| missing_ebpf_symbol_error(name))?);
         let (settings, addresses) = (open("settings")?, open("fenced_vips")?);
         sys::insert_inner_map(&open("lease_maps")?, 0, leases)?;
         for name in EntryPoint::ALL.map(EntryPoint::name) {
-            let program = ebpf.program_mut(name).ok_or_else(|| missing_from_object_error(name))?;
+            let program = ebpf.program_mut(name).ok_or_else(|| missing_ebpf_symbol_error(name))?;
             let program: &mut SchedClassifier = program.try_into().map_err(io::Error::other)?;
             program.load().map_err(|e| io::Error::other(format_error_chain(&e)))?;
         }
@@ -63,7 +63,7 @@ impl FenceProgram {
         let program = self
             .ebpf
             .program(entry_point.name())
-            .ok_or_else(|| missing_from_object_error(entry_point.name()))?;
+            .ok_or_else(|| missing_ebpf_symbol_error(entry_point.name()))?;
         program.fd().map(AsFd::as_fd).map_err(io::Error::other)
     }
 
@@ -81,6 +81,6 @@ impl FenceProgram {
     }
 }
 
-fn missing_from_object_error(name: &str) -> io::Error {
+fn missing_ebpf_symbol_error(name: &str) -> io::Error {
     io::Error::other(format!("the eBPF object file does not contain \"{name}\""))
 }

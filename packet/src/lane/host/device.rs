@@ -23,7 +23,7 @@ use crate::wire::ethernet::{self, Mac};
 pub(super) const DEVICE_NAME_TEMPLATE: &str = "kmhost%d";
 /// The name of the first TUN device in a network namespace. The device gets this name unless
 /// another data path is already running there.
-pub(super) const FIRST_DEVICE_NAME: &str = "kmhost0";
+pub(super) const DEFAULT_TUN_DEVICE_NAME: &str = "kmhost0";
 /// `TUN_F_*` flags (linux/if_tun.h) for partial checksums and for TCP segmentation offload over
 /// IPv4 and IPv6, with ECN.
 const TUN_OFFLOAD_FLAGS: u32 = 0x01 | 0x02 | 0x04 | 0x08;

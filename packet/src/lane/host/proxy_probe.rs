@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::device::{DEVICE_NAME_TEMPLATE, FIRST_DEVICE_NAME};
+use super::device::{DEFAULT_TUN_DEVICE_NAME, DEVICE_NAME_TEMPLATE};
 use crate::lane::tun::TunTapDevice;
 use crate::netlink::HostRoutes;
 use crate::wire::{ipv4, proto, tcp};
@@ -32,7 +32,7 @@ const SYN_ACK_TIMEOUT: Duration = Duration::from_millis(300);
 /// The test device could not be set up.
 pub fn probe_proxy_reachability() -> io::Result<Option<bool>> {
     let mut device = TunTapDevice::new(DEVICE_NAME_TEMPLATE, libc::IFF_TUN | libc::IFF_NO_PI)?;
-    if device.name != FIRST_DEVICE_NAME {
+    if device.name != DEFAULT_TUN_DEVICE_NAME {
         return Ok(None);
     }
     HostRoutes::new(device.ifindex)?.add_point_to_point_address(PROXY_ADDRESS, CLIENT_ADDRESS)?;

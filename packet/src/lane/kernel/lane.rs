@@ -8,7 +8,7 @@ use std::task::Waker;
 
 use super::flow_table::flow_cache::EbpfFlowTableWriter;
 use super::maps::BpfMaps;
-use super::program::check::{self, EbpfTestLoad};
+use super::program::check::{self, EbpfPreflightLoadPolicy};
 use super::program::hook::Hook;
 use super::program::loader::LoadedEbpfProgram;
 use super::program::pins;
@@ -18,7 +18,7 @@ use super::sync::FastPathSync;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
-use crate::lane::af_packet::lane::{AfPacketDataPath, FastPathParts};
+use crate::lane::af_packet::lane::{AfPacketDataPath, EbpfFastPathComponents};
 use crate::lane::api::DuplicateKernelForwarding;
 use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
 use crate::lane::config::AfPacketConfig;
@@ -42,7 +42,7 @@ impl EbpfDataPath {
     pub fn run_preflight_checks(
         hook: Hook,
         config: &AfPacketConfig,
-        trial: EbpfTestLoad,
+        trial: EbpfPreflightLoadPolicy,
     ) -> Vec<PreflightFinding> {
         check::run_preflight_checks(hook, config, trial)
     }
@@ -53,7 +53,7 @@ impl EbpfDataPath {
     /// # Errors
     /// A preflight check failed, or the kernel rejected an operation or the program.
     pub fn start(hook: Hook, config: AfPacketConfig) -> Result<EbpfDataPath, DataPathError> {
-        for finding in check::run_ebpf_preflight_checks(hook, &config, EbpfTestLoad::Skip) {
+        for finding in check::run_ebpf_preflight_checks(hook, &config, EbpfPreflightLoadPolicy::Skip) {
             match finding.severity {
                 Severity::Fatal => return Err(finding.into_error()),
                 Severity::Warn => tracing::warn!("{}", finding.message),
@@ -95,14 +95,15 @@ impl EbpfDataPath {
                 }
             }
             let maps = loaded.insert(Arc::clone(kernel.maps()));
-            let leases = LeaseTable::with_shared_cells(Arc::clone(maps) as Arc<dyn EbpfSharedLeaseMemory>);
+            let leases =
+                LeaseTable::with_ebpf_shared_memory(Arc::clone(maps) as Arc<dyn EbpfSharedLeaseMemory>);
             let cache = EbpfFlowTableWriter::new(Arc::clone(kernel.maps()));
             let events = kernel.take_flow_events().ok_or_else(|| DataPathError::SystemCall {
                 doing: "failed to receive flow events from the eBPF program".to_owned(),
                 source: std::io::Error::other("the flow event ring buffer already has a consumer"),
             })?;
             let kernel = FastPathSync::new(kernel, events, names, taps, links, published, net.clone());
-            Ok(FastPathParts {
+            Ok(EbpfFastPathComponents {
                 leases: Arc::new(leases),
                 lease_map: maps.leases_fd().try_clone().map_err(|error| error.to_string()),
                 fast_path: Some(Box::new(kernel)),

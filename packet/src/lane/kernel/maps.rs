@@ -31,14 +31,14 @@ use crate::wire::ethernet::Mac;
 
 /// How the eBPF program looks up the tracked flows of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlowLookup {
+pub enum FlowLookupMode {
     /// The service has no tracked flows, so no lookup is needed.
     Disabled,
     /// The eBPF program looks up the service's packets in the flow table.
     Enabled {
         /// Whether the eBPF flow table contains all of the service's tracked flows. If so, a packet
         /// that matches no flow is forwarded by its hash. Otherwise it is passed to user space.
-        all_flows_mirrored: bool,
+        all_flows_in_ebpf_table: bool,
         /// The index of the service's flow filter, if it has one. The filter is a bitmap of flow
         /// hashes that lets the eBPF program skip the lookup for untracked flows.
         filter_id: Option<u32>,
@@ -87,8 +87,8 @@ pub struct BpfMaps {
     /// The estimated flow counts of the backends with an index of [`abi::INITIAL_FLOW_ESTIMATES`]
     /// or higher. The array is allocated on demand, and the next field is the map of maps that
     /// holds it.
-    more_flow_estimates: OnceLock<MappedArray<Seen>>,
-    more_flow_estimates_fd: OwnedFd,
+    overflow_flow_count_estimators: OnceLock<MappedArray<Seen>>,
+    overflow_estimators_map_fd: OwnedFd,
     cpu_counters: Arc<MappedArray<Tally>>,
 }
 
@@ -122,7 +122,11 @@ impl BpfMaps {
         let tally = MappedArray::with_stride(own.as_fd(), 0, abi::PER_CPU_DATA_SIZE, cpus);
         let tally = Arc::new(tally.map_err(EbpfError::map_access(MMAP_ERROR_CONTEXT))?);
         let traffic = (0..cpus as usize).map(|cpu| {
-            mmap_array_at(&own, cpu * abi::PER_CPU_DATA_SIZE + abi::BACKEND_COUNTERS_OFFSET, abi::BACKENDS)
+            mmap_array_at_offset(
+                &own,
+                cpu * abi::PER_CPU_DATA_SIZE + abi::BACKEND_COUNTERS_OFFSET,
+                abi::BACKENDS,
+            )
         });
         let flows = FlowTable::new(
             take("pool")?,
@@ -143,15 +147,15 @@ impl BpfMaps {
             host_addresses: take("host")?,
             local_addresses: take("local")?,
             config,
-            backends: mmap_array_at(&shared, abi::BACKENDS_OFFSET, abi::BACKENDS)?,
-            services: mmap_array_at(&shared, abi::SERVICES_OFFSET, abi::SERVICE_ARRAY_LEN)?,
+            backends: mmap_array_at_offset(&shared, abi::BACKENDS_OFFSET, abi::BACKENDS)?,
+            services: mmap_array_at_offset(&shared, abi::SERVICES_OFFSET, abi::SERVICE_ARRAY_LEN)?,
             flow_filters: mmap_array(&take("filters")?, abi::MAX_FLOW_FILTERS * abi::LINES_PER_FLOW_FILTER)?,
-            leases: mmap_array_at(&shared, abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?,
+            leases: mmap_array_at_offset(&shared, abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?,
             shared_map_fd: shared,
             backend_traffic: traffic.collect::<Result<_, _>>()?,
             untracked_flow_estimates: mmap_array(&take("seen")?, abi::INITIAL_FLOW_ESTIMATES)?,
-            more_flow_estimates: OnceLock::new(),
-            more_flow_estimates_fd: take("more_seen")?,
+            overflow_flow_count_estimators: OnceLock::new(),
+            overflow_estimators_map_fd: take("more_seen")?,
             cpu_counters: tally,
         })
     }
@@ -197,7 +201,7 @@ impl BpfMaps {
 
     /// Sets whether the flow table contains all full-NAT flows. If so, the eBPF program drops
     /// replies that match no flow, with the reason `no_binding`.
-    pub fn set_all_nat_flows_mirrored(&self, complete: bool) {
+    pub fn set_nat_flow_table_complete(&self, complete: bool) {
         self.set_config_flags(
             abi::CONFIG_BOUND_COMPLETE,
             if complete { abi::CONFIG_BOUND_COMPLETE } else { 0 },
@@ -298,7 +302,7 @@ impl BpfMaps {
     }
 
     /// Overwrites every CPU's cached clock reading, for tests.
-    pub fn set_cached_clocks(&self, clock: &Clock) {
+    pub fn overwrite_per_cpu_clock_caches(&self, clock: &Clock) {
         for cpu in 0..self.cpu_count {
             if let Some(tally) = self.cpu_counters.read(cpu) {
                 self.cpu_counters.write(cpu, &Tally { clock: *clock, ..tally });
@@ -315,7 +319,7 @@ impl BpfMaps {
         &self.shared_map_fd
     }
 
-    /// Returns the array of leases, for [`crate::lease::LeaseTable::with_shared_cells`].
+    /// Returns the array of leases, for [`crate::lease::LeaseTable::with_ebpf_shared_memory`].
     pub fn leases(&self) -> &MappedArray<LeaseCell> {
         &self.leases
     }
@@ -359,12 +363,12 @@ impl BpfMaps {
     }
 
     /// Sets how the eBPF program looks up a service's flows.
-    pub fn set_flow_lookup(&self, service: u32, memory: FlowLookup) {
+    pub fn set_service_flow_lookup_mode(&self, service: u32, memory: FlowLookupMode) {
         let Some(mut cell) = self.services.read(service) else { return };
         cell.flags &= !(abi::SERVICE_HAS_TRACKED_FLOWS | abi::SERVICE_ALL_FLOWS_MIRRORED);
         let (consult, conclusive, filter) = match memory {
-            FlowLookup::Disabled => (0, 0, None),
-            FlowLookup::Enabled { all_flows_mirrored: conclusive, filter_id: filter } => (
+            FlowLookupMode::Disabled => (0, 0, None),
+            FlowLookupMode::Enabled { all_flows_in_ebpf_table: conclusive, filter_id: filter } => (
                 abi::SERVICE_HAS_TRACKED_FLOWS,
                 if conclusive { abi::SERVICE_ALL_FLOWS_MIRRORED } else { 0 },
                 filter,
@@ -412,7 +416,7 @@ impl BpfMaps {
     ///
     /// # Errors
     /// `E2BIG` or `ENOMEM` if the table is full. The flow's packets are then passed to user space,
-    /// unless `all_flows_mirrored` is set for the service.
+    /// unless `all_flows_in_ebpf_table` is set for the service.
     pub fn put_flow(&self, flow: &FlowCell, reply_tuple: Option<&BackendKey>) -> io::Result<()> {
         self.flows.put_flow(flow, reply_tuple)
     }
@@ -444,7 +448,7 @@ impl BpfMaps {
     }
 
     /// Releases a reply tuple. Returns `false` if it was not in use.
-    pub fn release_reply_tuple(&self, name: &BackendKey) -> bool {
+    pub fn remove_flow_by_reply_tuple(&self, name: &BackendKey) -> bool {
         self.flows.remove(None, Some(name))
     }
 
@@ -461,7 +465,7 @@ impl BpfMaps {
     pub fn clear_flows(&self) -> io::Result<()> {
         self.flows.clear()?;
         for number in 0..self.services.len() {
-            self.set_flow_lookup(number, FlowLookup::Disabled);
+            self.set_service_flow_lookup_mode(number, FlowLookupMode::Disabled);
         }
         Ok(())
     }
@@ -633,14 +637,14 @@ impl BpfMaps {
     /// Allocates the memory for a backend's flow estimate, unless it exists. An allocation waits for
     /// an RCU grace period, and happens at most once.
     pub(crate) fn allocate_flow_estimate(&self, number: u32) -> io::Result<()> {
-        if number < abi::INITIAL_FLOW_ESTIMATES || self.more_flow_estimates.get().is_some() {
+        if number < abi::INITIAL_FLOW_ESTIMATES || self.overflow_flow_count_estimators.get().is_some() {
             return Ok(());
         }
         let entries = abi::BACKENDS - abi::INITIAL_FLOW_ESTIMATES;
         let map = sys::create_map::<u32, Seen>("more_seen", sys::TYPE_ARRAY, entries, sys::FLAG_MMAPABLE)?;
         let estimates = MappedArray::new(map.as_fd(), entries)?;
-        sys::insert_inner_map(&self.more_flow_estimates_fd, 0, &map)?;
-        self.more_flow_estimates.get_or_init(|| estimates);
+        sys::insert_inner_map(&self.overflow_estimators_map_fd, 0, &map)?;
+        self.overflow_flow_count_estimators.get_or_init(|| estimates);
         Ok(())
     }
 
@@ -649,7 +653,7 @@ impl BpfMaps {
     fn flow_estimate_location(&self, number: u32) -> Option<(&MappedArray<Seen>, u32)> {
         match number.checked_sub(abi::INITIAL_FLOW_ESTIMATES) {
             None => Some((&self.untracked_flow_estimates, number)),
-            Some(at) => self.more_flow_estimates.get().map(|estimates| (estimates, at)),
+            Some(at) => self.overflow_flow_count_estimators.get().map(|estimates| (estimates, at)),
         }
     }
 
@@ -716,10 +720,14 @@ fn route_key(network: IpAddr, prefix_len: u8) -> RouteKey {
 }
 
 pub(super) fn mmap_array<T: Plain>(map: &OwnedFd, entries: u32) -> Result<MappedArray<T>, EbpfError> {
-    mmap_array_at(map, 0, entries)
+    mmap_array_at_offset(map, 0, entries)
 }
 
-fn mmap_array_at<T: Plain>(map: &OwnedFd, at: usize, entries: u32) -> Result<MappedArray<T>, EbpfError> {
+fn mmap_array_at_offset<T: Plain>(
+    map: &OwnedFd,
+    at: usize,
+    entries: u32,
+) -> Result<MappedArray<T>, EbpfError> {
     let mapped = MappedArray::at_offset(map.as_fd(), at, entries);
     mapped.map_err(EbpfError::map_access(MMAP_ERROR_CONTEXT))
 }

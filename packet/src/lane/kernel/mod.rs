@@ -32,7 +32,7 @@ pub use self::error::EbpfError;
 pub use self::lane::EbpfDataPath;
 pub use self::program::attach::XDP_GENERIC_MODE;
 pub use self::program::check::{
-    DataPathChoice, EbpfTestLoad, choose_configured_data_path, choose_data_path, has_abandoned_programs,
-    remove_abandoned_programs, remove_stale_attachments,
+    DataPathChoice, EbpfPreflightLoadPolicy, choose_configured_data_path, choose_data_path,
+    has_abandoned_programs, remove_abandoned_programs, remove_stale_attachments,
 };
 pub use self::program::{Hook, claim};

@@ -20,7 +20,7 @@ use super::program::tap::SlowPathTapDevice;
 use crate::counters::Counters;
 use crate::drops::Reason;
 use crate::engine::snat_sources::BackendLocation;
-use crate::engine::{Engine, EstimatorWindows, Event, OffloadedTraffic};
+use crate::engine::{Engine, Event, FlowCountHyperLogLog, OffloadedTraffic};
 use crate::lane::af_packet::kernel_datapath::EbpfFastPath;
 use crate::lane::af_packet::next_hops::NextHopResolver;
 use crate::lane::api::DataPathError;
@@ -55,7 +55,7 @@ pub struct FastPathSync {
     punt_devices: [Option<SlowPathTapDevice>; Port::MAX_INTERFACES],
     attached_programs: [Option<AttachedProgram>; Port::MAX_INTERFACES],
     /// The eBPF program that is attached to the device of the local HTTP proxy.
-    host_program: Option<AttachedProxyReplyProgram>,
+    proxy_reply_program: Option<AttachedProxyReplyProgram>,
     /// Whether tcx links are used if the kernel supports them.
     use_tcx_links: bool,
     /// The attachment mode, which is reported as `lane_mode`.
@@ -71,10 +71,10 @@ pub struct FastPathSync {
     installed_plan_snapshot: Option<PlanSnapshot>,
     /// For each index in the backend array, a generation counter that changes when the index is
     /// reused for another backend. The traffic counters at that index must then be reset.
-    backend_state_generations: HashMap<u32, u32>,
+    backend_index_reuse_generations: HashMap<u32, u32>,
     /// Whether the forwarding plan must be written again, because interface addresses or backend
     /// networks that it depends on have changed.
-    plan_outdated: bool,
+    forwarding_plan_needs_rewrite: bool,
     /// Whether a backend in the BPF maps may have a reduced MTU.
     has_reduced_tunnel_mtus: bool,
     /// The host's addresses from which the BPF map `local` was last written.
@@ -110,15 +110,15 @@ impl FastPathSync {
             interface_names: names,
             punt_devices: taps,
             attached_programs: [const { None }; Port::MAX_INTERFACES],
-            host_program: None,
+            proxy_reply_program: None,
             use_tcx_links: links,
             attach_mode: mode,
             netlink: net,
             backends: Vec::new(),
             backend_locations: Vec::new(),
             installed_plan_snapshot: None,
-            backend_state_generations: HashMap::new(),
-            plan_outdated: false,
+            backend_index_reuse_generations: HashMap::new(),
+            forwarding_plan_needs_rewrite: false,
             has_reduced_tunnel_mtus: false,
             local_addresses: Arc::default(),
             backend_refresh_cursor: 0,
@@ -170,11 +170,11 @@ impl FastPathSync {
         let Some(snapshot) = &self.installed_plan_snapshot else { return };
         for ((number, to, written), location) in self.backends.iter_mut().zip(&self.backend_locations) {
             let next_hop = hops.look_up_next_hop(to.address);
-            let (hop, _) = snapshot.backend_hop(&self.maps, *to, next_hop);
+            let (hop, _) = snapshot.backend_ebpf_next_hop(&self.maps, *to, next_hop);
             if hop != *written {
                 self.maps.set_backend_hop(*number, hop);
                 *written = hop;
-                self.plan_outdated |= snapshot.backend_location(&next_hop) != *location;
+                self.forwarding_plan_needs_rewrite |= snapshot.backend_location(&next_hop) != *location;
             }
         }
     }
@@ -214,7 +214,7 @@ impl FastPathSync {
         // switched to the new configuration.
         for (number, _) in snapshot.backends() {
             let generation = engine.backend_state_generation(number);
-            if self.backend_state_generations.insert(number, generation) != Some(generation) {
+            if self.backend_index_reuse_generations.insert(number, generation) != Some(generation) {
                 self.maps.reset_backend_counters(number);
             }
         }
@@ -227,15 +227,16 @@ impl FastPathSync {
             );
         }
         let maps = &self.maps;
-        let written =
-            |to: BackendDestination| snapshot.backend_hop(maps, to, hops.look_up_next_hop(to.address)).0;
+        let written = |to: BackendDestination| {
+            snapshot.backend_ebpf_next_hop(maps, to, hops.look_up_next_hop(to.address)).0
+        };
         self.backends = snapshot.backends().map(|(number, to)| (number, to, written(to))).collect();
         let backend_locations =
             |to: BackendDestination| snapshot.backend_location(&hops.look_up_next_hop(to.address));
         self.backend_locations = snapshot.backends().map(|(_, to)| backend_locations(to)).collect();
         self.installed_plan_snapshot = Some(snapshot);
         self.backend_refresh_cursor = 0;
-        self.plan_outdated = false;
+        self.forwarding_plan_needs_rewrite = false;
         self.write_tunnel_mtus(engine);
         Ok(())
     }
@@ -289,11 +290,11 @@ impl EbpfFastPath for FastPathSync {
         }
         let attached = self
             .program
-            .load_host_program()
+            .load_proxy_reply_program()
             .and_then(|fd| AttachedProxyReplyProgram::new(fd, device, self.use_tcx_links));
         match attached {
             Ok(attached) => {
-                self.host_program = Some(attached);
+                self.proxy_reply_program = Some(attached);
                 self.maps.set_host_device(device);
             }
             Err(error) => {
@@ -309,7 +310,7 @@ impl EbpfFastPath for FastPathSync {
         if let Err(e) = self.maps.set_host_addresses(own) {
             outcome = Err(format!("failed to write the host's addresses to the BPF maps: {e}"));
         }
-        self.plan_outdated = true;
+        self.forwarding_plan_needs_rewrite = true;
         for port in Port::ALL {
             if self.interface_names[port as usize].is_none() {
                 continue;
@@ -364,10 +365,10 @@ impl EbpfFastPath for FastPathSync {
         if let Err(error) = self.fib.write_snapshot_changes(hops.network_snapshot(), port_of) {
             tracing::warn!(%error, "failed to write the kernel's routes to the BPF maps");
         }
-        if !self.plan_outdated {
+        if !self.forwarding_plan_needs_rewrite {
             self.write_backend_next_hops(hops);
         }
-        if self.plan_outdated
+        if self.forwarding_plan_needs_rewrite
             && let Err(error) = self.write_plan(engine, hops)
         {
             tracing::warn!(%error, "failed to update the BPF maps after an address change");
@@ -383,7 +384,7 @@ impl EbpfFastPath for FastPathSync {
         }
         self.flow_events.renew_cpu_flow_quotas(engine, now);
         self.maps.resize_flow_cache();
-        if self.plan_outdated
+        if self.forwarding_plan_needs_rewrite
             && let Err(error) = self.write_plan(engine, hops)
         {
             tracing::warn!(%error, "failed to update the BPF maps after an address change");
@@ -415,7 +416,7 @@ impl EbpfFastPath for FastPathSync {
                 return_packets: traffic.return_packets,
                 return_bytes: traffic.return_bytes,
                 new_flows: traffic.new_flows,
-                flow_estimator: Some(EstimatorWindows {
+                flow_estimator: Some(FlowCountHyperLogLog {
                     newest_window_number: seen.window,
                     hyperloglog_registers: seen.registers,
                 }),

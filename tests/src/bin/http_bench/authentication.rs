@@ -9,7 +9,7 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service;
 
-use crate::speed::{Client, SERVER_PORT, compare_client_results, measure_keep_alive, start_backend};
+use crate::speed::{Client, SERVER_PORT, benchmark_and_compare_clients, measure_keep_alive, start_backend};
 
 /// Three sites with the same backend: with basic authentication, without authentication, and with
 /// an external authentication service that responds immediately.
@@ -52,5 +52,11 @@ pub fn run_authentication_bench(rounds: usize, seconds: usize) -> Result<()> {
             client.request_headers.push(AUTHORIZATION_HEADER.to_owned());
             (name, client)
         });
-    compare_client_results("keep-alive", measure_keep_alive, &clients.collect::<Vec<_>>(), rounds, seconds)
+    benchmark_and_compare_clients(
+        "keep-alive",
+        measure_keep_alive,
+        &clients.collect::<Vec<_>>(),
+        rounds,
+        seconds,
+    )
 }

@@ -28,7 +28,7 @@ const APPLY_OVERHEAD_LIMIT: Duration = Duration::from_secs(1);
 pub fn run_large_config_bench() -> Result<()> {
     let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, StandardTopology::default());
     bed.cluster.start_all()?;
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
     let authority = CertificateAuthority::new("web authority");
     let dir = bed.cluster.lab.dir().to_owned();
     fs::write(dir.join(CA_FILE), authority.certificate_pem())?;

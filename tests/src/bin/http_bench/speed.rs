@@ -111,14 +111,14 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
          alternating rounds of {seconds} s"
     );
     for (name, load) in LOAD_GENERATORS {
-        compare_client_results(name, load, &clients, rounds, seconds)?;
+        benchmark_and_compare_clients(name, load, &clients, rounds, seconds)?;
     }
     Ok(())
 }
 
 /// Runs the load generator from each of `clients` in turn. Prints each client's median result, and
 /// its median ratio to the second client, which is the baseline.
-pub fn compare_client_results(
+pub fn benchmark_and_compare_clients(
     name: &str,
     load: LoadGenerator,
     clients: &[(&str, Client<'_>)],

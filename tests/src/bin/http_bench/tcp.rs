@@ -11,7 +11,7 @@ use komainu_lab::{Host, Lab, StandardTopology, standard};
 use komainu_tests::{MachineUsage, TestBed, http_service, vip};
 
 use crate::speed::{
-    Client, LOAD_GENERATORS, SERVER_PORT, StandaloneHaproxy, compare_client_results, start_backend,
+    Client, LOAD_GENERATORS, SERVER_PORT, StandaloneHaproxy, benchmark_and_compare_clients, start_backend,
 };
 
 fn tcp_mode_config(lab: &Lab, extra: &str) -> ClusterConfigBuilder {
@@ -51,12 +51,12 @@ pub fn run_tcp_mode_bench(rounds: usize, seconds: usize) -> Result<()> {
         ];
         LOAD_GENERATORS
             .into_iter()
-            .try_for_each(|(name, load)| compare_client_results(name, load, &clients, rounds, seconds))
+            .try_for_each(|(name, load)| benchmark_and_compare_clients(name, load, &clients, rounds, seconds))
     };
     compare("Mode tcp")?;
 
     let old = http_service::all_proxy_pids(&bed);
     bed.cluster.apply_config("lb1", &tcp_mode_config(&bed.cluster.lab, "persistence_ms = 600000"))?;
-    http_service::wait_for_replaced_proxies(&bed, &old);
+    http_service::wait_until_proxies_are_replaced(&bed, &old);
     compare("Mode tcp with persistence through the VIP, and without it in HAProxy alone")
 }

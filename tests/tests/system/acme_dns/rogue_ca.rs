@@ -126,7 +126,7 @@ fn dns_command_runs_only_for_requested_hosts_and_the_order_names_the_acme_profil
     );
     bed.cluster.append_node_config("lb1", &format!("\n[acme]\ndns_command = {command:?}\n")).unwrap();
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let orders = start_ca(&bed);
     let last_profile = || orders.lock().unwrap().last().unwrap()["profile"].clone();
     let (host, rejected) = (["--host", "intern.example"], "not a host of this order");

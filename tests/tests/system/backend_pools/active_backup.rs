@@ -64,7 +64,7 @@ fn one_backend_takes_all_connections_through_failures_drains_and_a_failover() {
     wait_for_health_state(&bed, "degraded");
     wait_for("a warning", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status = bed.cluster.status("lb1").map_err(|error| error.to_string())?;
-        if status.has_warning_about("too_few_backends", "nat") {
+        if status.has_warning_for_subject("too_few_backends", "nat") {
             Ok(())
         } else {
             Err(format!("{:?}", status.warnings))

@@ -19,9 +19,9 @@ const BACKEND_HOST_NAMES: [&str; 10] =
 const HEALTH_CHECK_TOML: &str = "type = \"tcp\"\ninterval_ms = 2000\ntimeout_ms = 2000\nrise = 1\nfall = 3\n";
 
 // The VIP ports of the test services, one for each DNS scenario.
-const PARTIAL_DNS_POOL_SERVICE_PORT: u16 = 1;
-const PARTIAL_DNS_NAMES_SERVICE_PORT: u16 = 2;
-const SCALED_POOL_PORT: u16 = 3;
+const DNS_SUBSET_RESPONSE_POOL_PORT: u16 = 1;
+const DNS_SUBSET_RESPONSE_HOSTNAMES_PORT: u16 = 2;
+const CHANGING_BACKEND_POOL_PORT: u16 = 3;
 const FAILING_POOL_PORT: u16 = 4;
 const SRV_POOL_PORT: u16 = 5;
 const CHANGING_ADDRESS_SERVICE_PORT: u16 = 6;
@@ -46,9 +46,9 @@ impl DnsFixture {
         let lab = &bed.cluster.lab;
         let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         for (name, port, mode, backends) in [
-            ("partial", PARTIAL_DNS_POOL_SERVICE_PORT, "nat", pool("partial.test:7")),
-            ("partial-names", PARTIAL_DNS_NAMES_SERVICE_PORT, "nat", named("partial.test", 3)),
-            ("scaled", SCALED_POOL_PORT, "nat", pool("scaled.test:7")),
+            ("partial", DNS_SUBSET_RESPONSE_POOL_PORT, "nat", pool("partial.test:7")),
+            ("partial-names", DNS_SUBSET_RESPONSE_HOSTNAMES_PORT, "nat", named("partial.test", 3)),
+            ("scaled", CHANGING_BACKEND_POOL_PORT, "nat", pool("scaled.test:7")),
             ("failing", FAILING_POOL_PORT, "nat", pool("failing.test:7")),
             ("srv", SRV_POOL_PORT, "tcp", pool("_echo._tcp.test")),
             ("moving", CHANGING_ADDRESS_SERVICE_PORT, "nat", named("moving.test", 1)),
@@ -61,7 +61,7 @@ impl DnsFixture {
             document = document.with_service(service);
         }
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         DnsFixture { test_bed: bed, name_servers, document: document.to_toml() }
     }
 
@@ -73,7 +73,7 @@ impl DnsFixture {
         self.name_servers.iter().for_each(|server| server.set_records(name, records.clone()));
     }
 
-    fn publish_hosts(&self, name: &'static str, hosts: &[&str]) {
+    fn publish_dns_address_records(&self, name: &'static str, hosts: &[&str]) {
         self.publish_records(name, &Records::AllAddresses(self.host_addresses(hosts)));
     }
 
@@ -109,11 +109,11 @@ impl DnsFixture {
             &Records::ThreeRandomAddresses(self.host_addresses(&BACKEND_HOST_NAMES)),
         );
         for name in ["scaled.test", "failing.test", "shrinking.test"] {
-            self.publish_hosts(name, &["be1", "be2"]);
+            self.publish_dns_address_records(name, &["be1", "be2"]);
         }
-        self.publish_hosts("moving.test", &["be1"]);
+        self.publish_dns_address_records("moving.test", &["be1"]);
         for (name, host) in [("a.test", "be5"), ("b.test", "be6"), ("c.test", "be7")] {
-            self.publish_hosts(name, &[host]);
+            self.publish_dns_address_records(name, &[host]);
         }
         let targets =
             vec![(10, 3, ECHO_PORT, "a.test"), (10, 1, ECHO_PORT, "b.test"), (20, 1, ECHO_PORT, "c.test")];
@@ -127,10 +127,11 @@ impl DnsFixture {
         self.test_bed.wait_for_owner();
 
         let mut sessions =
-            wait_until_served_by(&self.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &BACKEND_HOST_NAMES);
+            wait_until_served_by(&self.test_bed, DNS_SUBSET_RESPONSE_POOL_PORT, &BACKEND_HOST_NAMES);
         self.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         sessions.extend(
-            (0..30).map(|_| EchoConnection::open(&self.test_bed, PARTIAL_DNS_NAMES_SERVICE_PORT).unwrap()),
+            (0..30)
+                .map(|_| EchoConnection::open(&self.test_bed, DNS_SUBSET_RESPONSE_HOSTNAMES_PORT).unwrap()),
         );
         for port in [FAILING_POOL_PORT, SHRINKING_DNS_SERVICE_PORT] {
             sessions.extend(wait_until_served_by(&self.test_bed, port, &["be1", "be2"]));
@@ -149,7 +150,7 @@ impl DnsFixture {
     /// the changes. One change removes a backend from the pool `scaled`. Returns connections that
     /// were opened to that pool before the removal.
     fn change_dns_records(&self) -> Vec<EchoConnection> {
-        let before = wait_until_served_by(&self.test_bed, SCALED_POOL_PORT, &["be1", "be2"]);
+        let before = wait_until_served_by(&self.test_bed, CHANGING_BACKEND_POOL_PORT, &["be1", "be2"]);
         // The first balancer normally proposes all DNS changes to the cluster. Its lookups fail
         // here, so the second balancer must propose them.
         for (name, hosts) in [("scaled.test", &["be2", "be3"][..]), ("moving.test", &["be4"][..])] {
@@ -157,18 +158,18 @@ impl DnsFixture {
             self.name_servers[1].set_records(name, Records::AllAddresses(self.host_addresses(hosts)));
         }
         self.publish_records("failing.test", &Records::ServFail);
-        self.publish_hosts("shrinking.test", &["be2"]);
+        self.publish_dns_address_records("shrinking.test", &["be2"]);
         self.publish_records("b.test", &Records::ServFail);
         self.publish_records(
             "_echo._tcp.test",
             &Records::Srv(vec![(20, 1, ECHO_PORT, "b.test"), (20, 1, ECHO_PORT, "c.test")]),
         );
 
-        wait_until_served_by(&self.test_bed, SCALED_POOL_PORT, &["be2", "be3"]);
+        wait_until_served_by(&self.test_bed, CHANGING_BACKEND_POOL_PORT, &["be2", "be3"]);
         wait_until_served_by(&self.test_bed, CHANGING_ADDRESS_SERVICE_PORT, &["be4"]);
         wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be6", "be7"]);
         self.wait_for_status("a warning", |status| {
-            status.has_warning_about("backend_pool_unresolved", "failing")
+            status.has_warning_for_subject("backend_pool_unresolved", "failing")
         });
         wait_until_served_by(&self.test_bed, FAILING_POOL_PORT, &["be1", "be2"]);
         before
@@ -226,7 +227,7 @@ fn connections_survive_minutes_of_partial_dns_responses_and_a_failover() {
 
     site.test_bed.cluster.sigkill("lb1");
     site.test_bed.wait_for_owner_other_than("lb1");
-    site.publish_hosts("scaled.test", &["be1", "be2", "be3"]);
-    wait_until_served_by(&site.test_bed, SCALED_POOL_PORT, &["be1", "be2", "be3"]);
-    wait_until_served_by(&site.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &BACKEND_HOST_NAMES);
+    site.publish_dns_address_records("scaled.test", &["be1", "be2", "be3"]);
+    wait_until_served_by(&site.test_bed, CHANGING_BACKEND_POOL_PORT, &["be1", "be2", "be3"]);
+    wait_until_served_by(&site.test_bed, DNS_SUBSET_RESPONSE_POOL_PORT, &BACKEND_HOST_NAMES);
 }

@@ -38,7 +38,7 @@ const TEST_SERVICE_CASES: [ServiceCase; 4] = [
     },
 ];
 /// A service with `dead_backend = "keep"`. Its connections must survive every backend failure.
-const KEEP_CONNECTIONS_CASE: ServiceCase =
+const CONNECTION_PRESERVING_SERVICE: ServiceCase =
     ServiceCase { mode: "nat", port: 5005, extra_settings: "dead_backend = \"keep\"" };
 /// The backend hosts that the test makes fail, each with its network segment.
 const FAILING_BACKEND_HOSTS: [(&str, &str); 2] = [("be1", SERVICE_SEGMENT), ("bi1", INSIDE_SEGMENT)];
@@ -80,7 +80,7 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
         .with_service(with_tolerant_health_checks(dns));
     let services = TEST_SERVICE_CASES
         .iter()
-        .chain([&KEEP_CONNECTIONS_CASE])
+        .chain([&CONNECTION_PRESERVING_SERVICE])
         .flat_map(|case| [0, 1].map(|family| case.service(lab, family)));
     // Raise the failure threshold `fall`, because health checks in mode `tunnel` pass through a
     // user-space thread. One stall of that thread can fail three checks.
@@ -186,8 +186,11 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
     let listeners = TEST_SERVICE_CASES
         .each_ref()
         .map(|case| listen_on_all_addresses(bed.host(case.backend()), case.port, 1024));
-    let kept_listener =
-        listen_on_all_addresses(bed.host(KEEP_CONNECTIONS_CASE.backend()), KEEP_CONNECTIONS_CASE.port, 1024);
+    let kept_listener = listen_on_all_addresses(
+        bed.host(CONNECTION_PRESERVING_SERVICE.backend()),
+        CONNECTION_PRESERVING_SERVICE.port,
+        1024,
+    );
     let owner = bed.form_cluster(build_cluster_config);
     let open_all = |bed: &TestBed| -> Vec<Connection> {
         let cases = TEST_SERVICE_CASES.iter().zip(&listeners);
@@ -196,7 +199,7 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
     let set_healthy = |bed: &TestBed, healthy| {
         FAILING_BACKEND_HOSTS.iter().for_each(|(name, _)| bed.backends[*name].set_healthy(healthy))
     };
-    let mut kept = Connection::open(&bed, &KEEP_CONNECTIONS_CASE, 0, &kept_listener);
+    let mut kept = Connection::open(&bed, &CONNECTION_PRESERVING_SERVICE, 0, &kept_listener);
 
     let query = || -> io::Result<usize> {
         let socket = UdpSocket::bind("0.0.0.0:0")?;

@@ -170,14 +170,14 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
 
     let owner = bed.wait_for_owner();
     wait_for_flow_sync(&bed, &owner);
-    bed.cluster.kill_without_death_notice(&owner);
+    bed.cluster.kill_daemon_and_monitor(&owner);
     let standby = bed.wait_for_owner_other_than(&owner);
     assert_no_client_moves(&bed, &second, "the owner lost power");
 
     // No client has an open connection, so the persistence entries themselves must be synchronised
     // to the restarted balancer.
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Wait until the standby has received all flows, because the `switchover` command waits only a
     // few seconds for flow synchronisation.
     wait_for_flow_sync(&bed, &standby);

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, web_document};
+use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config};
 
 /// The number of idle connections to open. It exceeds a node's limit on unauthenticated
 /// connections.
@@ -33,19 +33,19 @@ fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
     for node in bed.cluster.node_names() {
         bed.cluster.append_node_config(&node, "[timing]\nlease_ms = 110\n").unwrap();
     }
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     let survivor = bed.other_balancer(&owner);
     let notices = bed.cluster.status(&survivor).unwrap().notices;
     let advised = |n: &String| n.contains("timing.lease_ms: 110") && n.contains("at most 101 ms");
     assert!(notices.iter().any(advised), "{notices:?}");
     assert_idle_connections_are_limited(&bed, &owner, &survivor);
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
-    bed.cluster.kill_without_death_notice(&owner);
+    bed.cluster.kill_daemon_and_monitor(&owner);
     assert_eq!(bed.wait_for_owner_other_than(&owner), survivor);
     let heard = bed.cluster.run_cli_on_node(&survivor, &["node", "force", "--yes"]).unwrap();
     assert!(!heard.status.success() && heard.stderr.contains("is reachable"), "{heard:?}");
-    bed.cluster.kill_without_death_notice("wit");
+    bed.cluster.kill_daemon_and_monitor("wit");
     bed.cluster
         .wait_for_status(&survivor, "the warning that suggests node force", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.has_warning("all_voters_unreachable")
@@ -66,7 +66,7 @@ fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
     for lost in [owner.as_str(), "wit"] {
         bed.cluster.start(lost).unwrap();
     }
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), survivor);
     wait_for("the survivor's configuration to be replicated", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let document = bed.cluster.cli_expect_success(&owner, &["export"]).map_err(|e| e.to_string())?.stdout;

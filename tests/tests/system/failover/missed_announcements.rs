@@ -11,7 +11,7 @@ use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, udp_echo_address, vip};
 
 /// The approximate time from a failover to the start of a long gap in the new owner's VIP
 /// announcements (gratuitous ARP). The owner announces at 12.1 s, and not again until 20.9 s.
-const LAST_ANNOUNCEMENT_BEFORE_PAUSE: Duration = Duration::from_secs(12);
+const TIME_UNTIL_VIP_ANNOUNCEMENT_GAP: Duration = Duration::from_secs(12);
 /// Time limit for recovery. It ends well before the next scheduled announcement.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -26,7 +26,7 @@ fn neighbour_that_missed_a_failover_gets_a_new_announcement() {
         let claim_log = bed.vip_claims();
         let all = claim_log.announcements(&after, vip(0));
         let over = all.first().zip(all.last()).map(|(first, last)| last.received_at - first.received_at);
-        if over.is_some_and(|t| t >= LAST_ANNOUNCEMENT_BEFORE_PAUSE) {
+        if over.is_some_and(|t| t >= TIME_UNTIL_VIP_ANNOUNCEMENT_GAP) {
             Ok(())
         } else {
             Err(format!("{over:?}"))

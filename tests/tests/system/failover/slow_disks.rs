@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::chaos::preload::{FSYNC_DELAY_FILE, PreloadLibrary};
-use komainu_tests::{MachineUsage, TestBed, web_document};
+use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config};
 
 /// The delay added to each `fsync`. A Raft log write needs two syncs, so it is still in progress
 /// when the leader repeats its proposal after one second.
@@ -21,13 +21,13 @@ fn dead_owner_is_replaced_while_every_disk_is_slow() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     let library = PreloadLibrary::SlowFsync.build(bed.cluster.lab.dir()).unwrap();
     bed.cluster.set_env("LD_PRELOAD", &library.display().to_string());
-    let owner = bed.form_cluster(web_document);
+    let owner = bed.form_cluster(standard_web_cluster_config);
     let stream = bed.start_udp_stream();
     for node in bed.cluster.node_names() {
         fs::write(bed.cluster.data_dir_path(&node).join(FSYNC_DELAY_FILE), FSYNC_DELAY_MS.to_string())
             .unwrap();
     }
-    let killed = bed.cluster.kill_without_death_notice(&owner);
+    let killed = bed.cluster.kill_daemon_and_monitor(&owner);
     assert!(stream.wait_for_replies(300, RECOVERY_TIMEOUT), "{:?}", stream.report());
-    println!("served after {:?}", stream.stop().longest_gap_after(killed));
+    println!("served after {:?}", stream.stop().longest_packet_loss_after(killed));
 }

@@ -16,9 +16,10 @@ use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, udp_ech
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, NO_RESPONSE_WAIT, apply_vip_group_config, host_address_for_peer,
-    new_stopped_test_bed, start_nginx_and_dnsmasq, start_with_local_delivery, tracked_checks_toml, vips,
-    wait_for_address_holder, wait_for_http, wait_for_log_entry, wait_until_healthy, wait_until_served,
+    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, NO_RESPONSE_WAIT, apply_vip_group_config,
+    host_address_in_same_family, new_stopped_test_bed, start_nginx_and_dnsmasq, start_with_local_delivery,
+    tracked_checks_toml, vips, wait_for_address_holder, wait_for_http, wait_for_log_entry,
+    wait_until_healthy, wait_until_served,
 };
 use super::programs::{DNS_PORT, LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES, resolve_over_udp, start_nginx};
 use crate::traffic::assert_fragmented_datagrams_are_answered;
@@ -173,7 +174,7 @@ fn assert_blocked_port_is_reported(bed: &TestBed, owner: &str) {
     );
     load_nftables_rules(bed.host(owner), &rules).unwrap();
     let is_reported =
-        |status: &Status| status.has_warning_about("local_delivery_probe_failed", &vip(0).to_string());
+        |status: &Status| status.has_warning_for_subject("local_delivery_probe_failed", &vip(0).to_string());
     bed.cluster.wait_for_status("wit", "a failed probe", CLUSTER_STATE_WAIT_TIMEOUT, is_reported).unwrap();
     load_nftables_rules(bed.host(owner), "delete table ip blocked\n").unwrap();
     wait_until_healthy(bed);
@@ -203,7 +204,7 @@ fn assert_large_packets_arrive(bed: &TestBed, owner: &str) {
 fn assert_closed_only_on_the_vip(bed: &TestBed, owner: &str, ip: IpAddr, port: u16) {
     wait_for_port(
         bed,
-        SocketAddr::new(host_address_for_peer(bed.host(owner), SERVICE_SEGMENT, ip), port),
+        SocketAddr::new(host_address_in_same_family(bed.host(owner), SERVICE_SEGMENT, ip), port),
         true,
     );
     let target = SocketAddr::new(ip, port);

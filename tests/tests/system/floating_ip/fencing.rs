@@ -15,8 +15,9 @@ use komainu_tests::{MachineUsage, TestBed};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCER_NAMES, NO_RESPONSE_WAIT, host_address_for_peer, new_stopped_test_bed, start_nginx_and_dnsmasq,
-    start_with_local_delivery, vips, wait_for_address_holder, wait_until_healthy, wait_until_served,
+    BALANCER_NAMES, NO_RESPONSE_WAIT, host_address_in_same_family, new_stopped_test_bed,
+    start_nginx_and_dnsmasq, start_with_local_delivery, vips, wait_for_address_holder, wait_until_healthy,
+    wait_until_served,
 };
 use super::programs::WILDCARD_ADDRESSES;
 
@@ -52,7 +53,7 @@ impl Fault {
     pub fn inject(self, bed: &mut TestBed, node: &str) {
         match self {
             Fault::Killed => _ = bed.cluster.sigkill(node),
-            Fault::KilledWithMonitor => _ = bed.cluster.kill_without_death_notice(node),
+            Fault::KilledWithMonitor => _ = bed.cluster.kill_daemon_and_monitor(node),
             Fault::Paused => bed.cluster.send_signal_to_node(node, Signal::SIGSTOP),
             Fault::Partitioned => bed.cluster.lab.block_switch_port(node, CLUSTER_SEGMENT).unwrap(),
         }
@@ -64,14 +65,14 @@ impl Fault {
             Fault::Paused => bed.cluster.send_signal_to_node(node, Signal::SIGCONT),
             Fault::Partitioned => bed.cluster.lab.unblock_switch_port(node, CLUSTER_SEGMENT).unwrap(),
         }
-        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 }
 
 pub fn node_without_a_lease_is_fenced() {
     let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
     let _programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
-    BALANCER_NAMES.into_iter().for_each(|node| translate_cluster_addresses(bed.host(node)));
+    BALANCER_NAMES.into_iter().for_each(|node| add_snat_to_vip_rules(bed.host(node)));
     let first_owner = start_with_local_delivery(&mut bed);
     let standby = bed.other_balancer(&first_owner);
     for ip in vips() {
@@ -99,7 +100,7 @@ pub fn node_without_a_lease_is_fenced() {
             .unwrap();
         probes.iter().for_each(|probe| probe.assert_fenced(&bed, &format!("{fault:?}")));
         wait_until_served(&bed, "client", &new, &vips());
-        assert!(bed.count_vip_claims_over_probes(25) > 0, "{fault:?}: no node answers for the VIPs");
+        assert!(bed.probe_vips_and_count_claims(25) > 0, "{fault:?}: no node answers for the VIPs");
         let claims = bed.vip_claims();
         assert_eq!(
             claims.count_claims_since(&old, takeover),
@@ -117,10 +118,10 @@ pub fn node_without_a_lease_is_fenced() {
 
 /// Adds an nftables SNAT rule on the service interface. It rewrites the source address of outgoing
 /// packets from the node's cluster network address to the VIP.
-fn translate_cluster_addresses(node: &Host) {
+fn add_snat_to_vip_rules(node: &Host) {
     let interface = &node.interface_on_segment(SERVICE_SEGMENT).name;
     for (family, ip) in ["ip", "ip6"].into_iter().zip(vips()) {
-        let source = host_address_for_peer(node, CLUSTER_SEGMENT, ip);
+        let source = host_address_in_same_family(node, CLUSTER_SEGMENT, ip);
         let rules = format!(
             "table {family} outgoing {{\nchain out {{\ntype nat hook postrouting priority srcnat;\n\
              {family} saddr {source} oifname \"{interface}\" snat to {ip}\n}}\n}}\n"
@@ -144,7 +145,7 @@ impl FencingTestSockets {
     fn open(bed: &TestBed, name: &str, vip: IpAddr) -> FencingTestSockets {
         let (node, client, stale) = (bed.host(name), bed.client(), bed.host(STALE_ARP_CLIENT_HOST));
         let family = usize::from(vip.is_ipv6());
-        let address = |host: &Host| host_address_for_peer(host, SERVICE_SEGMENT, vip);
+        let address = |host: &Host| host_address_in_same_family(host, SERVICE_SEGMENT, vip);
         let mac = |host: &Host| host.interface_on_segment(SERVICE_SEGMENT).mac;
         // Add static neighbour entries, so that no test datagram depends on ARP or neighbour
         // discovery.
@@ -166,7 +167,7 @@ impl FencingTestSockets {
             (VIP_DATAGRAM_LABELS[0], bind(node, vip), to_client),
             (
                 VIP_DATAGRAM_LABELS[1],
-                bind(node, host_address_for_peer(node, CLUSTER_SEGMENT, vip)),
+                bind(node, host_address_in_same_family(node, CLUSTER_SEGMENT, vip)),
                 to_client,
             ),
             (VIP_DATAGRAM_LABELS[2], bind(stale, address(stale)), to_node(vip)),

@@ -45,7 +45,7 @@ pub fn new_stopped_test_bed(machine: MachineUsage) -> TestBed {
 /// Starts all nodes, and waits until they have formed a cluster.
 pub fn start_nodes(bed: &mut TestBed) {
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 /// Returns the IPv4 and the IPv6 VIP.
@@ -103,7 +103,7 @@ pub fn start_nginx_and_dnsmasq(bed: &TestBed, addresses: &[IpAddr]) -> BTreeMap<
 }
 
 /// Returns the address of `host` on `segment` that has the same family as `peer`.
-pub fn host_address_for_peer(host: &Host, segment: &str, peer: IpAddr) -> IpAddr {
+pub fn host_address_in_same_family(host: &Host, segment: &str, peer: IpAddr) -> IpAddr {
     if peer.is_ipv4() { host.ipv4_address(segment) } else { host.ipv6_address(segment) }
 }
 
@@ -134,7 +134,7 @@ pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[
         let source = if client == owner {
             String::new()
         } else {
-            host_address_for_peer(host, SERVICE_SEGMENT, ip).to_string()
+            host_address_in_same_family(host, SERVICE_SEGMENT, ip).to_string()
         };
         let label = new_label();
         wait_for_http(bed, client, SocketAddr::new(ip, HTTP_PORT), &format!("/{label}"), owner);

@@ -13,7 +13,7 @@ use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_health_chec
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, host_address_for_peer, vips, wait_for_address_holder,
+    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, host_address_in_same_family, vips, wait_for_address_holder,
     wait_for_http, wait_until_healthy,
 };
 use super::programs::WILDCARD_ADDRESSES;
@@ -90,8 +90,10 @@ fn nat_gateway_config(lab: &Lab) -> ClusterConfigBuilder {
     };
     let mut document = ClusterConfigBuilder::default().with_group(gateway).with_group(internal);
     for (name, ip) in ["intranet", "intranet6"].into_iter().zip(INTERNAL_SERVICE_VIPS) {
-        let backend =
-            SocketAddr::new(host_address_for_peer(lab.host("bi2"), INSIDE_SEGMENT, ip), BACKEND_HTTP_PORT);
+        let backend = SocketAddr::new(
+            host_address_in_same_family(lab.host("bi2"), INSIDE_SEGMENT, ip),
+            BACKEND_HTTP_PORT,
+        );
         document = document.with_service(with_tolerant_health_checks(Service {
             group: "internal".to_owned(),
             backends: vec![("bi2".to_owned(), backend)],
@@ -116,7 +118,7 @@ fn assert_site_is_served(bed: &TestBed, owner: &str) {
 /// that the replies return.
 pub fn assert_outgoing_traffic_comes_from(bed: &TestBed, outside: IpAddr) {
     let far = bed.host("far");
-    let target = SocketAddr::new(host_address_for_peer(far, REMOTE_SEGMENT, outside), HTTP_PORT);
+    let target = SocketAddr::new(host_address_in_same_family(far, REMOTE_SEGMENT, outside), HTTP_PORT);
     let _server = Server::start(far, "far", &[ListenSpec::Http(target)]).unwrap();
     let body = wait_for_http(bed, "bi1", target, "/whoami", "far");
     let peer: SocketAddr = body.split_whitespace().nth(1).unwrap().parse().unwrap();

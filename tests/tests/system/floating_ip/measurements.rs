@@ -22,7 +22,7 @@ use super::programs::WILDCARD_ADDRESSES;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
-const CHECK_FALL: u32 = 3;
+const HEALTH_CHECK_FAILURE_THRESHOLD: u32 = 3;
 /// The maximum time from a health check detecting the failure until the VIP has moved.
 const MAX_VIP_MOVE_TIME: Duration = Duration::from_millis(500);
 /// The time to wait until a newly configured health check has a stable result on both balancers.
@@ -36,7 +36,9 @@ fn vip_moves_within_the_detection_time_plus_half_a_second() {
         let programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
         start_with_local_delivery(&mut bed);
         let (interval, timeout) = (CHECK_INTERVAL.as_millis(), CHECK_TIMEOUT.as_millis());
-        let timing = format!("interval_ms = {interval}, timeout_ms = {timeout}, fall = {CHECK_FALL}");
+        let timing = format!(
+            "interval_ms = {interval}, timeout_ms = {timeout}, fall = {HEALTH_CHECK_FAILURE_THRESHOLD}"
+        );
         apply_vip_group_config(&bed, &tracked_checks_toml(&timing));
         sleep(TRACKED_CHECK_SETTLING_TIME);
         wait_until_healthy(&bed);
@@ -59,7 +61,7 @@ fn vip_moves_within_the_detection_time_plus_half_a_second() {
             })
             .unwrap()
         });
-        let detection = CHECK_INTERVAL * CHECK_FALL + last_check;
+        let detection = CHECK_INTERVAL * HEALTH_CHECK_FAILURE_THRESHOLD + last_check;
         println!(
             "{}: {signal} to {}: the VIPs moved after {moved:.0?}; the detection time is {detection:?}",
             configured_data_path().unwrap_or_default(),

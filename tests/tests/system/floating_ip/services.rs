@@ -54,11 +54,11 @@ pub fn services_share_a_vip_with_local_delivery() {
     bed.cluster.apply_config("lb1", &build_cluster_config(&bed.cluster.lab, "")).unwrap();
     wait_for_address_holder(&bed, None, &vips());
     assert_services_are_reachable(&bed, &owner);
-    assert_icmp_is_routed_through(&bed, &owner);
+    assert_balancer_routes_icmp(&bed, &owner);
 }
 
 /// Asserts that a balancer with proxied services routes ICMP between other hosts.
-fn assert_icmp_is_routed_through(bed: &TestBed, node: &str) {
+fn assert_balancer_routes_icmp(bed: &TestBed, node: &str) {
     let (router, target) = (bed.host(node), bed.host("be1").ipv4_address(SERVICE_SEGMENT));
     router.set_sysctl("ipv4/ip_forward", "1").unwrap();
     let route = RouteSpec { destination: (target, 32), via: router.ipv4_address(SERVICE_SEGMENT) };

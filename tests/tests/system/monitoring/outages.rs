@@ -99,7 +99,7 @@ fn isolate_nodes(bed: &TestBed, nodes: &[&str], observer: &str) {
     nodes.iter().for_each(|node| bed.cluster.lab.block_switch_port(node, CLUSTER_SEGMENT).unwrap());
     wait_for_sustained_outage(bed, observer);
     nodes.iter().for_each(|node| bed.cluster.lab.unblock_switch_port(node, CLUSTER_SEGMENT).unwrap());
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 fn wait_for_ownerless_periods(bed: &TestBed, expected: usize) {
@@ -146,6 +146,6 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     }
     wait_for_sustained_outage(&bed, &standby);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_ownerless_periods(&bed, 2);
 }

@@ -45,7 +45,7 @@ struct CloudState {
     /// The hosts that send traffic to the addresses that the cloud API can move. The simulation
     /// updates their neighbour entries, so that each address resolves to the balancer that it is
     /// assigned to.
-    hosts_allowed_to_send: Vec<Host>,
+    hosts_with_managed_neighbour_entries: Vec<Host>,
     /// The balancers, by name.
     balancers: BTreeMap<String, Balancer>,
     /// The addresses that the cloud API can move between balancers, each with its VIP group.
@@ -164,7 +164,7 @@ impl SimulatedCloud {
             listener,
             lab.dir(),
             CloudState {
-                hosts_allowed_to_send: senders,
+                hosts_with_managed_neighbour_entries: senders,
                 balancers,
                 movable_addresses: addresses,
                 ..CloudState::default()
@@ -341,7 +341,7 @@ impl CloudState {
         for call in due {
             let mac = self.balancers[&call.target_balancer].mac;
             for address in &call.addresses {
-                for sender in &self.hosts_allowed_to_send {
+                for sender in &self.hosts_with_managed_neighbour_entries {
                     sender.set_neighbour(SERVICE_SEGMENT, *address, mac).unwrap();
                 }
                 self.address_holders.insert(*address, call.target_balancer.clone());
@@ -376,7 +376,7 @@ impl CloudState {
 
     /// Returns the balancer that has an address, or the balancer to which a pending API call will
     /// assign it.
-    fn future_holder(&self, address: IpAddr) -> Option<&String> {
+    fn assignee_after_pending_api_calls(&self, address: IpAddr) -> Option<&String> {
         let pending = self
             .accepted_api_calls
             .iter()

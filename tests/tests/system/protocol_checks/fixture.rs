@@ -117,7 +117,7 @@ impl HealthCheckFixture {
         }
         let tunnel = TunnelEndpoint::open(bed.host("be1"), [vip(0), vip(1)]).unwrap();
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_until_cluster_formed(WAIT_TIMEOUT).unwrap();
         HealthCheckFixture { servers: Vec::new(), _tunnel: tunnel, test_bed: bed, directory }
     }
 

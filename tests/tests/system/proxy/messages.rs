@@ -115,7 +115,7 @@ fn start_backend(host: &Host, port: u16, answer: fn(&str, &mut TcpStream)) {
 }
 
 /// Starts a server whose responses have invalid header names or very many headers.
-fn serve_odd_headers(host: &Host) {
+fn start_malformed_headers_backend(host: &Host) {
     start_backend(host, MALFORMED_HEADERS_PORT, |head, stream| {
         let odd = match head.split(' ').nth(1) {
             Some("/many") => (0..120).map(|i| format!("X-{i}: a\r\n")).collect(),
@@ -128,8 +128,8 @@ fn serve_odd_headers(host: &Host) {
 
 fn start_backends(bed: &mut TestBed) {
     let be1 = bed.host("be1");
-    http_service::serve_request_headers(be1);
-    serve_odd_headers(be1);
+    http_service::start_header_echo_backend(be1);
+    start_malformed_headers_backend(be1);
     start_backend(be1, STREAMING_PORT, |_, stream| {
         let _ = write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n");
         for _ in 0..MESSAGES_PER_RESPONSE {

@@ -34,22 +34,22 @@ const PROTECTED_PAGE_BODY: &str = "SECRET-PAGE";
 /// The content of the public page of [`SHOP_HOST`].
 const SHOP_PAGE_BODY: &str = "SHOP-PAGE";
 /// A forged value for headers that the proxy must always strip from client requests.
-const FORGED_IDENTITY: &str = "forged-identity";
+const FORGED_IDENTITY_HEADER_VALUE: &str = "forged-identity";
 /// A forged value for headers that the proxy must strip from client requests on hosts that require
 /// a login.
-const FORGED_LOGIN: &str = "forged-login";
+const FORGED_LOGIN_HEADER_VALUE: &str = "forged-login";
 const IDENTITY_HEADERS: [(&str, &str); 10] = [
-    ("x-forwarded-user", FORGED_IDENTITY),
-    ("x-forwarded-for", FORGED_IDENTITY),
-    ("x-forwarded-host", FORGED_IDENTITY),
-    ("x-forwarded-proto", FORGED_IDENTITY),
-    ("x-ssl-client-cn", FORGED_IDENTITY),
-    ("x-ssl-client-dn", FORGED_IDENTITY),
+    ("x-forwarded-user", FORGED_IDENTITY_HEADER_VALUE),
+    ("x-forwarded-for", FORGED_IDENTITY_HEADER_VALUE),
+    ("x-forwarded-host", FORGED_IDENTITY_HEADER_VALUE),
+    ("x-forwarded-proto", FORGED_IDENTITY_HEADER_VALUE),
+    ("x-ssl-client-cn", FORGED_IDENTITY_HEADER_VALUE),
+    ("x-ssl-client-dn", FORGED_IDENTITY_HEADER_VALUE),
     // Each service sets this header with `request_headers`.
-    ("x-tenant-name", FORGED_IDENTITY),
-    ("remote-user", FORGED_LOGIN),
-    ("x-auth-request-email", FORGED_LOGIN),
-    ("x-authentik-username", FORGED_LOGIN),
+    ("x-tenant-name", FORGED_IDENTITY_HEADER_VALUE),
+    ("remote-user", FORGED_LOGIN_HEADER_VALUE),
+    ("x-auth-request-email", FORGED_LOGIN_HEADER_VALUE),
+    ("x-authentik-username", FORGED_LOGIN_HEADER_VALUE),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -409,16 +409,16 @@ fn example_requests() -> Vec<(Request, u16, &'static str)> {
         (Request::new(&format!("{PROTECTED_HOST}:1,{SHOP_HOST}"), "/"), 400, ""),
         (absolute(PROTECTED_HOST), 401, ""),
         (Request::new(SHOP_HOST, &format!("{}admin/", "/".repeat(11_000))), 414, ""),
-        (shop_with("x-forwarded_user", FORGED_IDENTITY), 200, SHOP_PAGE_BODY),
-        (shop_with("x-forwarded_for", FORGED_IDENTITY), 200, SHOP_PAGE_BODY),
-        (shop_with("x-ssl-client_cn", FORGED_IDENTITY), 200, SHOP_PAGE_BODY),
-        (shop_with("remote-user", FORGED_LOGIN), 200, SHOP_PAGE_BODY),
+        (shop_with("x-forwarded_user", FORGED_IDENTITY_HEADER_VALUE), 200, SHOP_PAGE_BODY),
+        (shop_with("x-forwarded_for", FORGED_IDENTITY_HEADER_VALUE), 200, SHOP_PAGE_BODY),
+        (shop_with("x-ssl-client_cn", FORGED_IDENTITY_HEADER_VALUE), 200, SHOP_PAGE_BODY),
+        (shop_with("remote-user", FORGED_LOGIN_HEADER_VALUE), 200, SHOP_PAGE_BODY),
     ]
 }
 
 fn has_forged_header(response: &str) -> bool {
-    response.contains(FORGED_IDENTITY)
-        || (response.contains(SHOP_PAGE_BODY) && response.contains(FORGED_LOGIN))
+    response.contains(FORGED_IDENTITY_HEADER_VALUE)
+        || (response.contains(SHOP_PAGE_BODY) && response.contains(FORGED_LOGIN_HEADER_VALUE))
 }
 
 /// Sends the examples and random requests to one web server, and returns the failures.

@@ -276,7 +276,7 @@ fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
 #[test]
 fn proxy_withstands_forged_addresses_and_harmful_configurations() {
     let prepare = |bed: &mut TestBed| {
-        http_service::serve_request_headers(bed.host("be1"));
+        http_service::start_header_echo_backend(bed.host("be1"));
         let bin = bed.cluster.lab.dir().join("bin");
         fs::create_dir(&bin).unwrap();
         // HAProxy's user must be able to reach the wrapper script.

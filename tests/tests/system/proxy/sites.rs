@@ -440,7 +440,7 @@ fn example_sites_from_the_manual_work() {
     let applied = bed.cluster.try_apply_config("lb1", &text).unwrap();
     assert!(applied.status.success() && !applied.stdout.contains(&hash), "{applied:?}");
     bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    http_service::wait_for_replaced_proxies(&bed, &old);
+    http_service::wait_until_proxies_are_replaced(&bed, &old);
     http_service::wait_for_enabled_backends(&bed, &[]);
     let at = vip(0);
     wait_for("the new sites to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {

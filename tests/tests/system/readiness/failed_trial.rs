@@ -10,11 +10,11 @@ use komainu_tests::GROUP_NAME;
 use super::fixture::ReadinessFixture;
 use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Location, Mode, Scenario};
 
-const FAILED_TO_SERVE: &str = "node_failed_to_serve";
+const FAILED_TO_SERVE_WARNING_CODE: &str = "node_failed_to_serve";
 
 /// Starts a cluster in which the standby's routing daemon reads the wrong kernel routing table.
 /// Returns the fixture and the standby's name.
-fn start_with_wrong_table(layout: Layout, mode: Mode) -> (ReadinessFixture, String) {
+fn start_with_wrong_routing_table(layout: Layout, mode: Mode) -> (ReadinessFixture, String) {
     let fault = Fault::WrongTable;
     let scenario = Scenario { layout, mode, family: Family::Ipv4, fault, fault_location: Location::Standby };
     let mut site = ReadinessFixture::start(scenario, DeadlineStrictness::Generous);
@@ -35,9 +35,13 @@ fn wait_for_warning(site: &ReadinessFixture, code: &str, part: &str) {
 
 #[test]
 fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
-    let (mut site, faulty) = start_with_wrong_table(Layout::Active, Mode::Http);
-    wait_for_warning(&site, FAILED_TO_SERVE, &format!("komainu switchover {GROUP_NAME} --to {faulty}"));
-    wait_for_warning(&site, FAILED_TO_SERVE, "delays the next automatic trial");
+    let (mut site, faulty) = start_with_wrong_routing_table(Layout::Active, Mode::Http);
+    wait_for_warning(
+        &site,
+        FAILED_TO_SERVE_WARNING_CODE,
+        &format!("komainu switchover {GROUP_NAME} --to {faulty}"),
+    );
+    wait_for_warning(&site, FAILED_TO_SERVE_WARNING_CODE, "delays the next automatic trial");
 
     // The repair restarts BIRD, which ends the faulty balancer's retry backoff. The backoff would
     // otherwise last longer than the timeouts below.
@@ -51,7 +55,7 @@ fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
     );
     cluster
         .wait_for_status("wit", "the trial to succeed", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
-            !s.has_warning(FAILED_TO_SERVE)
+            !s.has_warning(FAILED_TO_SERVE_WARNING_CODE)
         })
         .unwrap();
     assert!(site.has_route(&faulty));
@@ -64,10 +68,10 @@ fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
 
 /// Checks that a standby takes over during its backoff once its routing daemon is repaired.
 pub fn check_takeover_after_repair() {
-    let (mut site, faulty) = start_with_wrong_table(Layout::Routed, Mode::Nat);
+    let (mut site, faulty) = start_with_wrong_routing_table(Layout::Routed, Mode::Nat);
     let other = site.test_bed.other_balancer(&faulty);
     site.test_bed.cluster.run_cli_on_node(&other, &["switchover", GROUP_NAME, "--to", &faulty]).unwrap();
-    wait_for_warning(&site, FAILED_TO_SERVE, "delays the next automatic trial");
+    wait_for_warning(&site, FAILED_TO_SERVE_WARNING_CODE, "delays the next automatic trial");
 
     site.inject_fault(Fault::WrongTable, &other);
     wait_for_warning(&site, "vip_not_exported", &format!("on {other}"));

@@ -9,7 +9,9 @@ use komainu_tests::http_service::proxy_pids;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::fixture::{REAL_HAPROXY_WRAPPER_SCRIPT, ReadinessFixture, SERVICE_BACKEND_NAMES, write_script};
+use super::fixture::{
+    REAL_HAPROXY_WRAPPER_SCRIPT, ReadinessFixture, SERVICE_NETWORK_BACKEND_NAMES, write_script,
+};
 use super::matrix::Fault;
 
 impl ReadinessFixture {
@@ -18,7 +20,7 @@ impl ReadinessFixture {
         match fault {
             Fault::BackendLinkDown => cluster.lab.unplug_cable(node, self.backend_segment()).unwrap(),
             Fault::BackendPathDrops if self.is_one_armed => {
-                for backend in SERVICE_BACKEND_NAMES {
+                for backend in SERVICE_NETWORK_BACKEND_NAMES {
                     cluster.lab.partition(node, backend, SERVICE_SEGMENT).unwrap();
                 }
             }
@@ -64,7 +66,7 @@ impl ReadinessFixture {
         match fault {
             Fault::BackendLinkDown => cluster.lab.plug_cable(node, self.backend_segment()).unwrap(),
             Fault::BackendPathDrops if self.is_one_armed => {
-                for backend in SERVICE_BACKEND_NAMES {
+                for backend in SERVICE_NETWORK_BACKEND_NAMES {
                     cluster.lab.heal_partition(node, backend, SERVICE_SEGMENT).unwrap();
                 }
             }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use komainu_lab::cluster::document::{Group, Service};
 use komainu_lab::cluster::{
-    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, find_test_binary, wait_for,
+    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, find_binary_under_test, wait_for,
 };
 use komainu_lab::process::Process;
 use komainu_lab::standard::{BACKEND_HTTP_PORT, HTTP_PORT};
@@ -35,7 +35,7 @@ use crate::floating_ip::programs::{WILDCARD_ADDRESSES, start_nginx};
 
 pub const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 const INSIDE_BACKEND_NAMES: [&str; 2] = ["bi1", "bi2"];
-pub const SERVICE_BACKEND_NAMES: [&str; 2] = ["be1", "be2"];
+pub const SERVICE_NETWORK_BACKEND_NAMES: [&str; 2] = ["be1", "be2"];
 /// How long the client waits for one response. It is shorter than the retransmission of a SYN.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long the client waits for one response on a machine that may be overloaded.
@@ -68,7 +68,7 @@ fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
 }
 
 fn backend_names(is_one_armed: bool) -> [&'static str; 2] {
-    if is_one_armed { SERVICE_BACKEND_NAMES } else { INSIDE_BACKEND_NAMES }
+    if is_one_armed { SERVICE_NETWORK_BACKEND_NAMES } else { INSIDE_BACKEND_NAMES }
 }
 
 fn topology_for_layout(layout: Layout, vip: IpAddr, is_one_armed: bool) -> Topology {
@@ -93,13 +93,13 @@ fn topology_for_layout(layout: Layout, vip: IpAddr, is_one_armed: bool) -> Topol
         backend.routes = segment_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
         backend.loopback_addresses = vec![vip];
     }
-    if layout.has_racks() {
+    if layout.has_subnet_per_balancer() {
         let gateway =
             dual_stack_link(SERVICE_SEGMENT, 0, second_rack_addresses(addr::ROUTER_HOST_NUMBER)).addresses;
         topology.host_mut("router").links[0].addresses.extend(gateway);
         let second = topology.host_mut("lb2");
         second.links[0] =
-            dual_stack_link(SERVICE_SEGMENT, 0, second_rack_addresses(addr::node_host_number(2)));
+            dual_stack_link(SERVICE_SEGMENT, 0, second_rack_addresses(addr::node_ip_host_part(2)));
         second.routes = second_rack_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
     }
     topology
@@ -181,7 +181,7 @@ impl ReadinessFixture {
             vip,
             deadline_strictness: deadlines,
         };
-        if layout.has_racks() {
+        if layout.has_subnet_per_balancer() {
             site.test_bed.cluster.lab.partition("lb1", "lb2", SERVICE_SEGMENT).unwrap();
         }
         if layout.uses_bgp() {
@@ -277,7 +277,7 @@ impl ReadinessFixture {
             &format!("local = true\n[[group.track]]\ntype = \"http\"\nport = {HTTP_PORT}\n{check_keys}");
         let cluster = &mut self.test_bed.cluster;
         cluster.start_all().unwrap();
-        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         cluster.apply_config("lb1", &ClusterConfigBuilder::default().with_group(group)).unwrap();
         self.test_bed.wait_for_owner();
     }
@@ -301,7 +301,7 @@ impl ReadinessFixture {
         fs::copy("/usr/sbin/birdc", sbin.join("birdc")).unwrap();
         write_script(&sbin.join("haproxy"), REAL_HAPROXY_WRAPPER_SCRIPT);
         let mount = format!("mount --bind {} /usr/sbin && exec \"$0\" \"$@\"", sbin.display());
-        let komainu = find_test_binary().unwrap();
+        let komainu = find_binary_under_test().unwrap();
         let unshare = "unshare --mount --propagation private";
         write_script(
             &wrapper,
@@ -321,8 +321,8 @@ impl ReadinessFixture {
     /// Starts BIRD on a host, with the addresses of the second rack if there is one.
     pub fn start_bird(&mut self, host: &str) {
         let renumbered = match host {
-            "router" if self.cluster_layout.has_racks() => Some(addr::node_host_number(2)),
-            "lb2" if self.cluster_layout.has_racks() => Some(addr::ROUTER_HOST_NUMBER),
+            "router" if self.cluster_layout.has_subnet_per_balancer() => Some(addr::node_ip_host_part(2)),
+            "lb2" if self.cluster_layout.has_subnet_per_balancer() => Some(addr::ROUTER_HOST_NUMBER),
             _ => None,
         };
         let edit = |text: String| {
@@ -334,8 +334,10 @@ impl ReadinessFixture {
             })
         };
         self.bird_processes.remove(host);
-        self.bird_processes
-            .insert(host.to_owned(), bird::start_with_edited_config(&self.test_bed.cluster.lab, host, edit));
+        self.bird_processes.insert(
+            host.to_owned(),
+            bird::start_bird_with_edited_config(&self.test_bed.cluster.lab, host, edit),
+        );
     }
 
     /// Runs `ip` with these arguments on a host, for the VIP's address family. Returns its output.

@@ -92,7 +92,7 @@ impl Layout {
         matches!(self, Layout::Pair | Layout::Witness)
     }
 
-    pub fn has_racks(self) -> bool {
+    pub fn has_subnet_per_balancer(self) -> bool {
         matches!(self, Layout::RoutedRacks | Layout::ActiveRacks)
     }
 }

@@ -163,7 +163,7 @@ impl RecipeLab {
     pub(super) fn apply_recipe(&mut self, heading: &str) {
         let cluster = &mut self.test_bed.cluster;
         cluster.start_all().unwrap();
-        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let configuration = format!("{}\n{}", code_blocks("Recipes")[0], code_blocks(heading)[0]);
         let output =
             cluster.try_apply_config("lb1", &configuration).unwrap().require_success("apply").unwrap();
@@ -205,7 +205,7 @@ impl RecipeLab {
 
     /// Waits until the health checks of both balancers find a backend healthy. `status` shows only
     /// the owner's result, but the standby's result takes effect after a failover.
-    pub(super) fn wait_up_on_both_balancers(&self, service: &str, backend: &str) {
+    pub(super) fn wait_until_backend_healthy_everywhere(&self, service: &str, backend: &str) {
         let series = format!("komainu_check_up{{service=\"{service}\",backend=\"{backend}\"}}");
         for node in BALANCER_NAMES {
             retry_until_success(
@@ -286,7 +286,7 @@ impl RecipeLab {
     pub(super) fn cut_owner_power(&mut self) {
         let owner = self.owner();
         let cluster = &mut self.test_bed.cluster;
-        cluster.kill_without_death_notice(&owner);
+        cluster.kill_daemon_and_monitor(&owner);
         for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
             cluster.lab.unplug_cable(&owner, segment).unwrap();
         }

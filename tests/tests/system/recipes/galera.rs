@@ -45,28 +45,32 @@ fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_conne
     let aborted = aborted_connections(&lab);
 
     let load = WriteLoad::start(lab.test_bed.client());
-    load.wait_for_commits_on("srv1");
+    load.wait_for_commits_on_node("srv1");
 
     drop(first);
-    load.wait_for_commits_on("srv2");
+    load.wait_for_commits_on_node("srv2");
 
     let _first = start_node(&lab, "srv1");
     lab.wait_for_backend_health("galera", "db1", "up");
-    load.wait_for_commits_on("srv2");
+    load.wait_for_commits_on_node("srv2");
 
     // Cut the power without waiting for flow synchronisation, because under this load the standby
     // never has the newest connections.
     lab.cut_owner_power();
-    load.wait_for_commits_on("srv2");
+    load.wait_for_commits_on_node("srv2");
 
     // Block only the health checks. The Galera node keeps running, so it would accept any
     // connection that was wrongly sent to it.
     lab.block_health_checks("srv2");
-    load.wait_for_commits_on("srv1");
+    load.wait_for_commits_on_node("srv1");
     lab.unblock_health_checks("srv2");
     lab.wait_for_backend_health("galera", "db2", "up");
-    load.wait_for_commits_on("srv1");
-    assert_eq!(*load.nodes_used.lock().unwrap(), ["srv1", "srv2", "srv1"], "the nodes that took connections");
+    load.wait_for_commits_on_node("srv1");
+    assert_eq!(
+        *load.galera_nodes_in_connection_order.lock().unwrap(),
+        ["srv1", "srv2", "srv1"],
+        "the nodes that took connections"
+    );
     println!("{} transactions committed", load.commits.load(Ordering::Relaxed));
     load.stop_requested.store(true, Ordering::Relaxed);
 
@@ -130,7 +134,7 @@ fn run_update_transaction(session: &mut MysqlSession) -> io::Result<()> {
 struct WriteLoad {
     /// The names of the Galera nodes that accepted new connections, in chronological order.
     /// Consecutive duplicates are removed.
-    nodes_used: Mutex<Vec<String>>,
+    galera_nodes_in_connection_order: Mutex<Vec<String>>,
     commits: AtomicUsize,
     stop_requested: AtomicBool,
 }
@@ -154,7 +158,7 @@ impl WriteLoad {
     fn write_once(&self, client: &Host) -> io::Result<()> {
         // Hold the lock while connecting, so that the Galera node names are recorded in the order
         // of the connections.
-        let mut nodes = self.nodes_used.lock().unwrap();
+        let mut nodes = self.galera_nodes_in_connection_order.lock().unwrap();
         let mut session = MysqlSession::open(connect_from_host(client, vip_with_port(MYSQL_PORT))?)?;
         nodes.push(session.query("SELECT @@wsrep_node_name")?);
         nodes.dedup();
@@ -164,9 +168,12 @@ impl WriteLoad {
         Ok(())
     }
 
-    fn wait_for_commits_on(&self, node: &str) {
+    fn wait_for_commits_on_node(&self, node: &str) {
         retry_until_success(&format!("connections to {node}"), SERVER_START_TIMEOUT, || {
-            require_equal(self.nodes_used.lock().unwrap().last().map(String::as_str), Some(node))
+            require_equal(
+                self.galera_nodes_in_connection_order.lock().unwrap().last().map(String::as_str),
+                Some(node),
+            )
         });
         let goal = self.commits.load(Ordering::Relaxed) + TRANSACTIONS_PER_PHASE;
         retry_until_success(&format!("commits on {node}"), SERVER_START_TIMEOUT, || {

@@ -33,10 +33,10 @@ fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
     let ready = BACKEND_HOST_NAMES.map(|host| start_server(&lab, &authority, host));
 
     // A control plane node is a client too, and must reach every server, including itself.
-    let mut watches = wait_for_watches_on(&lab, &authority, &BACKEND_HOST_NAMES);
+    let mut watches = connect_until_api_servers_reached(&lab, &authority, &BACKEND_HOST_NAMES);
     lab.wait_until_healthy();
     for backend in ["cp1", "cp2", "cp3"] {
-        lab.wait_up_on_both_balancers("kube-api", backend);
+        lab.wait_until_backend_healthy_everywhere("kube-api", backend);
     }
 
     lab.fail_over();
@@ -53,7 +53,7 @@ fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
         }
     }
     drop(watches);
-    wait_for_watches_on(&lab, &authority, &["srv1", "srv3"]);
+    connect_until_api_servers_reached(&lab, &authority, &["srv1", "srv3"]);
 }
 
 /// Starts a mock API server, which is ready while the returned flag is set.
@@ -81,7 +81,7 @@ fn start_server(lab: &RecipeLab, authority: &CertificateAuthority, host: &'stati
 }
 
 /// Opens connections from the first control plane node until they reach exactly `servers`.
-fn wait_for_watches_on(
+fn connect_until_api_servers_reached(
     lab: &RecipeLab,
     authority: &CertificateAuthority,
     servers: &[&str],

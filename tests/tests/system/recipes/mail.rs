@@ -114,7 +114,7 @@ fn send_mail(lab: &RecipeLab, recipient: &str) -> io::Result<String> {
     if !accepted.starts_with("250 ") {
         return Err(io::Error::other(accepted));
     }
-    Ok(server_in_greeting(&greeting))
+    Ok(server_name_from_greeting(&greeting))
 }
 
 /// Logs in over IMAPS, and returns the session with the name of its server.
@@ -122,10 +122,10 @@ fn log_in(lab: &RecipeLab, authority: &CertificateAuthority) -> io::Result<(Imap
     let mut imap = BufReader::new(StreamOwned::new(tls_client(authority, HOST_NAME), lab.connect(993)?));
     let greeting = send_command(&mut imap, "", "* OK [CAPABILITY")?;
     send_command(&mut imap, "a LOGIN user secret\r\n", "a OK")?;
-    Ok((imap, server_in_greeting(&greeting)))
+    Ok((imap, server_name_from_greeting(&greeting)))
 }
 
-fn server_in_greeting(greeting: &str) -> String {
+fn server_name_from_greeting(greeting: &str) -> String {
     MAIL_SERVERS.into_iter().find(|host| greeting.contains(host)).unwrap_or(greeting).to_owned()
 }
 

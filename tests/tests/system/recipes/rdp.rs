@@ -38,7 +38,7 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
     // Wait until each of the two servers receives a new client. Keep the connection to the first
     // server open meanwhile, because the scheduler selects the second server only while the first
     // has more connections.
-    drop(["srv1", "srv2"].map(|host| wait_for_new_client_on(&lab, host, &mut unused)));
+    drop(["srv1", "srv2"].map(|host| connect_new_client_to_server(&lab, host, &mut unused)));
 
     let sessions: Vec<_> = early.iter().map(|client| log_in(&lab, *client).unwrap()).collect();
     let servers: Vec<String> = sessions.iter().map(|(_, server)| server.clone()).collect();
@@ -57,12 +57,12 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
     let _busy = log_in(&lab, lab.host_ipv4_address("client")).unwrap();
     first_hangs.store(false, Ordering::Relaxed);
     lab.wait_for_backend_health("rdp", "rds1", "up");
-    wait_for_new_client_on(&lab, "srv1", &mut unused);
+    connect_new_client_to_server(&lab, "srv1", &mut unused);
     assert_eq!(servers_for_clients(&lab, early), ["srv2"; 8], "clients moved when a server returned");
     let late_servers = servers_for_clients(&lab, late);
     assert!(late_servers.iter().any(|server| server == "srv1"), "the returned server got no new client");
 
-    lab.wait_up_on_both_balancers("rdp", "rds1");
+    lab.wait_until_backend_healthy_everywhere("rdp", "rds1");
     lab.fail_over();
     assert_eq!(servers_for_clients(&lab, early), ["srv2"; 8], "clients moved in the failover");
     assert_eq!(servers_for_clients(&lab, late), late_servers, "clients moved in the failover");
@@ -101,7 +101,7 @@ fn log_in(lab: &RecipeLab, client: IpAddr) -> io::Result<(TcpStream, String)> {
 /// Waits until the data path sends a new client to `host`, and returns that connection. Each
 /// attempt takes a host number from `unused`, because persistence keeps a client on its first
 /// server.
-fn wait_for_new_client_on(lab: &RecipeLab, host: &str, unused: &mut Range<u8>) -> TcpStream {
+fn connect_new_client_to_server(lab: &RecipeLab, host: &str, unused: &mut Range<u8>) -> TcpStream {
     retry_until_success(
         &format!("a new client to reach {host}"),
         CLUSTER_STATE_WAIT_TIMEOUT,

@@ -18,7 +18,7 @@ const MANUAL_SECTION: &str = "Redis";
 const REDIS_PORT: u16 = 6379;
 /// The failure detection time that the Redis recipe promises: three health check intervals and one
 /// timeout.
-const DETECTION_TIME: Duration = Duration::from_secs(4);
+const REDIS_FAILURE_DETECTION_TIME: Duration = Duration::from_secs(4);
 
 #[test]
 fn writes_follow_the_promoted_replica() {
@@ -26,23 +26,23 @@ fn writes_follow_the_promoted_replica() {
 
     drop(first);
     run_config_command(&lab, "srv2", "REPLICAOF NO ONE");
-    wait_for_write_on(&lab, "srv2");
+    wait_until_server_accepts_write(&lab, "srv2");
 
     // The former primary restarts with its old configuration, so two servers pass the check.
     let _first = start_server(&lab, "srv1");
     lab.wait_for_backend_health("redis", "redis1", "up");
-    assert_all_writes_reach(&lab, "srv2");
+    assert_all_writes_reach_server(&lab, "srv2");
 
     let idle = lab.connect(REDIS_PORT).unwrap();
     assert_eq!(send_command(&idle, "PING").unwrap(), "+PONG");
     lab.fail_over();
     assert_eq!(send_command(&idle, "PING").unwrap(), "+PONG");
-    assert_all_writes_reach(&lab, "srv2");
+    assert_all_writes_reach_server(&lab, "srv2");
 
     // A demoted server keeps its clients, so the balancer must close their connections.
     make_replica_of(&lab, "srv2", "srv1");
     wait_until_closed(&idle);
-    wait_for_write_on(&lab, "srv1");
+    wait_until_server_accepts_write(&lab, "srv1");
 }
 
 #[test]
@@ -53,10 +53,10 @@ fn writes_move_within_the_detection_time() {
         run_config_command(&lab, promoted, "REPLICAOF NO ONE");
         make_replica_of(&lab, former, promoted);
         let start = Instant::now();
-        wait_for_write_on(&lab, promoted);
+        wait_until_server_accepts_write(&lab, promoted);
         let delay = start.elapsed();
         println!("writes moved to {promoted} after {delay:.1?}");
-        assert!(delay <= DETECTION_TIME, "writes moved to {promoted} only after {delay:?}");
+        assert!(delay <= REDIS_FAILURE_DETECTION_TIME, "writes moved to {promoted} only after {delay:?}");
     }
 }
 
@@ -67,7 +67,7 @@ fn start_replicated_redis() -> (RecipeLab, [Process; 3]) {
         make_replica_of(&lab, replica, "srv1");
     }
     lab.apply_recipe(MANUAL_SECTION);
-    wait_for_write_on(&lab, "srv1");
+    wait_until_server_accepts_write(&lab, "srv1");
     lab.wait_until_healthy();
     (lab, servers)
 }
@@ -103,7 +103,7 @@ fn make_replica_of(lab: &RecipeLab, replica: &str, primary: &str) {
 }
 
 /// Writes through the VIP on a new connection, and fails unless `host` accepted the write.
-fn write_expecting_host(lab: &RecipeLab, host: &str) -> io::Result<()> {
+fn write_and_verify_redis_server(lab: &RecipeLab, host: &str) -> io::Result<()> {
     let stream = lab.connect(REDIS_PORT)?;
     require_equal(send_command(&stream, "SET key value")?, "+OK")?;
     // INFO shows the name of the configuration file, which is the name of the host.
@@ -112,15 +112,15 @@ fn write_expecting_host(lab: &RecipeLab, host: &str) -> io::Result<()> {
     require_equal(send_command(&stream, host_name)?, format!("+{host}"))
 }
 
-fn wait_for_write_on(lab: &RecipeLab, host: &str) {
+fn wait_until_server_accepts_write(lab: &RecipeLab, host: &str) {
     retry_until_success(&format!("a write on {host}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
-        write_expecting_host(lab, host)
+        write_and_verify_redis_server(lab, host)
     });
 }
 
-fn assert_all_writes_reach(lab: &RecipeLab, host: &str) {
+fn assert_all_writes_reach_server(lab: &RecipeLab, host: &str) {
     for _ in 0..20 {
-        write_expecting_host(lab, host)
+        write_and_verify_redis_server(lab, host)
             .unwrap_or_else(|error| panic!("a write did not reach {host}: {error}"));
     }
 }

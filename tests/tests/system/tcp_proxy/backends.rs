@@ -63,17 +63,17 @@ fn web_backends(fixture: &Fixture) -> Vec<String> {
 fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
     let open = |fixture: &Fixture| {
         [POOL_SERVICE_PORT, ACTIVE_BACKUP_PORT]
-            .map(|port| Client::begin_transaction_on(&fixture.test_bed, port, "be1"))
+            .map(|port| Client::begin_transaction_on_backend(&fixture.test_bed, port, "be1"))
     };
     let in_replaced_process = open(fixture);
     fixture.reload_proxies();
     let mut doomed: Vec<Client> = in_replaced_process.into_iter().chain(open(fixture)).collect();
     let held = std::env::var("KOMAINU_HELD").ok().and_then(|count| count.parse().ok()).unwrap_or(20);
     doomed.extend(
-        (0..held).map(|_| Client::begin_transaction_on(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be1")),
+        (0..held).map(|_| Client::begin_transaction_on_backend(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be1")),
     );
     let mut spared = [(KEEP_CONNECTIONS_PORT, "be1"), (POOL_SERVICE_PORT, "be2")]
-        .map(|(port, name)| Client::begin_transaction_on(&fixture.test_bed, port, name));
+        .map(|(port, name)| Client::begin_transaction_on_backend(&fixture.test_bed, port, name));
     assert!(doomed.iter_mut().all(|client| client.receives_echo("still open")));
     assert_eq!(web_backends(fixture), ["be1"]);
 
@@ -92,9 +92,9 @@ fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
     wait_until("the HTTP service to switch", || web_backends(fixture) == ["be2"]);
 
     // Without failback, the second backend stays active.
-    let mut writer = Client::begin_transaction_on(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be2");
+    let mut writer = Client::begin_transaction_on_backend(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be2");
     fixture.set_backend_health("writer", "be1", "up");
-    drop(Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, "be1"));
+    drop(Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, "be1"));
     assert!(
         (0..6).all(|_| fetch_greeting(&fixture.test_bed, ACTIVE_BACKUP_PORT).unwrap() == "be2")
             && writer.receives_echo("still open")
@@ -109,7 +109,7 @@ fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
 
 fn drained_backend_keeps_its_connections_until_it_is_disabled(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
-    let mut client = Client::begin_transaction_on(bed, POOL_SERVICE_PORT, "be2");
+    let mut client = Client::begin_transaction_on_backend(bed, POOL_SERVICE_PORT, "be2");
     bed.cluster.cli_expect_success("wit", &["backend", "drain", "pool/be2"]).unwrap();
     wait_until("new connections to avoid be2", || {
         (0..4).all(|_| fetch_greeting(bed, POOL_SERVICE_PORT).unwrap() == "be1")
@@ -125,8 +125,8 @@ fn old_haproxy_gets_backend_updates_after_a_pause(fixture: &mut Fixture) {
     wait_until("the replaced processes to exit", || {
         http_service::all_proxy_pids(&fixture.test_bed).len() == 2
     });
-    let [mut spared, mut doomed] =
-        ["be1", "be2"].map(|name| Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, name));
+    let [mut spared, mut doomed] = ["be1", "be2"]
+        .map(|name| Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, name));
     let old =
         Pid::from_raw(http_service::proxy_pids(&fixture.test_bed, &fixture.test_bed.wait_for_owner())[0]);
     let sockets = fixture.control_sockets();
@@ -162,14 +162,14 @@ fn backends_change_without_a_reload(fixture: &mut Fixture) {
         http_service::all_proxy_pids(&fixture.test_bed).len() == 2
     });
     let processes = http_service::all_proxy_pids(&fixture.test_bed);
-    let [mut removed, mut moved] =
-        ["be1", "be2"].map(|name| Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, name));
+    let [mut removed, mut moved] = ["be1", "be2"]
+        .map(|name| Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, name));
     let third = fixture.test_bed.host("be3").ipv4_address(SERVICE_SEGMENT);
     fixture.change_service("pool", |service| {
         service.backends = vec![("be2".to_owned(), (third, greeting_server::GREETING_PORT).into())]
     });
     assert!(removed.is_closed_by_proxy() && moved.is_closed_by_proxy());
-    drop(Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, "be3"));
+    drop(Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, "be3"));
 
     fixture.change_service("tls", |service| {
         service.backends = vec![("new".to_owned(), (third, greeting_server::PROXY_PROTOCOL_PORT).into())]
@@ -184,10 +184,10 @@ fn backends_change_without_a_reload(fixture: &mut Fixture) {
 fn connection_survives_a_switchover(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
     let (owner, mut client) =
-        (bed.wait_for_owner(), Client::begin_transaction_on(bed, ACTIVE_BACKUP_PORT, "be1"));
+        (bed.wait_for_owner(), Client::begin_transaction_on_backend(bed, ACTIVE_BACKUP_PORT, "be1"));
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
-    let mut new = Client::begin_transaction_on(bed, ACTIVE_BACKUP_PORT, "be1");
+    let mut new = Client::begin_transaction_on_backend(bed, ACTIVE_BACKUP_PORT, "be1");
     assert!(client.receives_echo("still open"));
     // Disabling a backend must close its connections on both balancers.
     bed.cluster.cli_expect_success("wit", &["backend", "disable", "writer/be1"]).unwrap();

@@ -108,13 +108,13 @@ fn access_rules_use_the_proxy_protocol_address(fixture: &mut Fixture) {
 }
 
 fn connection_over_the_limit_waits_in_the_queue(fixture: &mut Fixture) {
-    let first = Client::begin_transaction_on(&fixture.test_bed, 27, "be1");
+    let first = Client::begin_transaction_on_backend(&fixture.test_bed, 27, "be1");
     let mut second = Client::connect(&fixture.test_bed, 27);
     assert!(second.receives_nothing_for(Duration::from_millis(500)));
     assert!(first.half_close_and_read_reply());
     assert_eq!(second.read_line().unwrap(), "be1");
 
-    let _first = Client::begin_transaction_on(&fixture.test_bed, 28, "be1");
+    let _first = Client::begin_transaction_on_backend(&fixture.test_bed, 28, "be1");
     assert!(Client::connect(&fixture.test_bed, 28).is_closed_by_proxy());
 }
 
@@ -136,7 +136,7 @@ fn connection_is_logged_and_counted(fixture: &mut Fixture) {
         };
         wait_for("the counters", CLUSTER_STATE_WAIT_TIMEOUT, check).unwrap();
     };
-    let client = Client::begin_transaction_on(bed, 31, "be1");
+    let client = Client::begin_transaction_on_backend(bed, 31, "be1");
     let port = client.0.local_addr().unwrap().port();
     wait_for_counters(|[open, total, ..]| open == Some(1) && total == Some(1));
     assert!(client.half_close_and_read_reply());
@@ -175,7 +175,7 @@ fn denied_and_rate_limited_clients_are_disconnected(fixture: &mut Fixture) {
 
 fn idle_connection_is_closed(fixture: &mut Fixture) {
     let started = Instant::now();
-    let mut client = Client::begin_transaction_on(&fixture.test_bed, 34, "be1");
+    let mut client = Client::begin_transaction_on_backend(&fixture.test_bed, 34, "be1");
     assert!(client.is_closed_by_proxy());
     assert!(started.elapsed() >= Duration::from_millis(1400), "closed after {:?}", started.elapsed());
 }

@@ -133,7 +133,7 @@ impl Client {
 
     /// Reconnects until a connection reaches the backend `name`, and opens a simulated transaction
     /// on that connection.
-    pub fn begin_transaction_on(bed: &TestBed, port: u16, name: &str) -> Client {
+    pub fn begin_transaction_on_backend(bed: &TestBed, port: u16, name: &str) -> Client {
         let mut found = None;
         super::wait_until(&format!("a connection to {name} on port {port}"), || {
             let mut client = Client::connect(bed, port);

@@ -199,14 +199,14 @@ fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
         fixture.wait_until_proxies_stopping(&sockets);
         let late = idle.into_iter().map(|mut client| request_backend_name(&mut client));
         let moved_late = late.zip(web_clients).filter(|(now, (.., before))| now != before).count();
-        http_service::wait_for_replaced_proxies(&fixture.test_bed, &old);
+        http_service::wait_until_proxies_are_replaced(&fixture.test_bed, &old);
         is_reloaded.store(true, Ordering::SeqCst);
         moved_late + clients.join().unwrap()
     });
     assert_eq!((moved, count_moved_clients(&host, &assignment)), (0, 0), "during and after a reload");
 
     let owner = fixture.test_bed.wait_for_owner();
-    fixture.test_bed.cluster.kill_without_death_notice(&owner);
+    fixture.test_bed.cluster.kill_daemon_and_monitor(&owner);
     fixture.test_bed.wait_for_owner_other_than(&owner);
     fixture.wait_until_served();
     assert_eq!(count_moved_clients(&host, &assignment), 0, "after the owner lost power");

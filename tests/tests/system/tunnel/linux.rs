@@ -115,7 +115,7 @@ fn linux_backend_configured_as_in_the_manual_decapsulates_packets() {
     assert!(bed.host(BACKEND_HOST).run_in_namespace(|| flush.status()).unwrap().success());
     let machine = start_backend_vm(&bed);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.apply_config("lb1", &linux_tunnel_config(&bed.cluster.lab)).unwrap();
     if let Err(error) = bed.cluster.wait_for_all_backends_up(2 * CLUSTER_STATE_WAIT_TIMEOUT) {
         panic!("{error}\n{}", machine.console_tail());

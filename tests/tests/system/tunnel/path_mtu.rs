@@ -16,7 +16,7 @@ use super::{ENCAPSULATIONS, tunnel_service};
 
 /// The MTU of the link from the router to the backend. After encapsulation overhead, the tunnel's
 /// MTU is below the IPv6 minimum of 1280 bytes.
-const NARROW_MTU: u32 = 1300;
+const BOTTLENECK_LINK_MTU: u32 = 1300;
 /// The UDP payload that fills an IPv4 packet of 1500 bytes.
 const MTU_SIZED_UDP_PAYLOAD_LEN: usize = 1472;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -85,7 +85,7 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
     bed.form_cluster(path_mtu_config);
     assert_full_datagrams_arrive(&bed);
 
-    bed.host("router").set_mtu(REMOTE_SEGMENT, NARROW_MTU).unwrap();
+    bed.host("router").set_mtu(REMOTE_SEGMENT, BOTTLENECK_LINK_MTU).unwrap();
     // Test GUE second, because the client caches the path MTU to the VIP. GUE needs a smaller MTU
     // than the first encapsulation, so it forces a new path MTU discovery.
     for at in all {

@@ -92,7 +92,7 @@ impl Drop for LargeRequestPermit {
 /// thread. On a shared thread, parsing could make another role's API call time out.
 pub struct LargeRequestThreads {
     parser_thread: RequestThread,
-    call_thread: RequestThread,
+    rpc_handler_thread: RequestThread,
 }
 
 impl LargeRequestThreads {
@@ -104,7 +104,7 @@ impl LargeRequestThreads {
     pub fn start() -> std::io::Result<LargeRequestThreads> {
         Ok(LargeRequestThreads {
             parser_thread: RequestThread::start("komainu-parse")?,
-            call_thread: RequestThread::start("komainu-call")?,
+            rpc_handler_thread: RequestThread::start("komainu-call")?,
         })
     }
 }
@@ -205,7 +205,11 @@ impl AdmissionControl {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        if slot.0.is_none() { Ok(call.await) } else { self.large_request_threads.call_thread.run(call).await }
+        if slot.0.is_none() {
+            Ok(call.await)
+        } else {
+            self.large_request_threads.rpc_handler_thread.run(call).await
+        }
     }
 }
 

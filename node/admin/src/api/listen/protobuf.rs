@@ -1,7 +1,7 @@
 //! Checks an encoded request before it is decoded. Two bytes of protobuf can decode to a struct of
 //! 1 KB, so the size of a request does not bound its memory use.
 
-use komainu_config::limits::{MAX_TABLES_PER_ARRAY, MAX_TOML_KEYS_AND_VALUES};
+use komainu_config::limits::{MAX_PARSED_OBJECT_COUNT, MAX_TOML_KEYS_AND_VALUES};
 use komainu_proto::admin::{ApplyRequest, ServiceAddRequest};
 use komainu_proto::convert::size;
 use prost::Message as _;
@@ -52,8 +52,8 @@ impl MessageAndValueCounts {
     /// Counts one message and its fields, and fails at the first exceeded limit.
     fn add(&mut self, kind: &MessageDescriptor, mut rest: &[u8], depth: usize) -> Result<(), Status> {
         self.messages += 1;
-        if self.messages > MAX_TABLES_PER_ARRAY {
-            return Err(errors::too_many_entries(MAX_TABLES_PER_ARRAY, "objects"));
+        if self.messages > MAX_PARSED_OBJECT_COUNT {
+            return Err(errors::request_too_large_error(MAX_PARSED_OBJECT_COUNT, "objects"));
         }
         if depth > MAX_DEPTH {
             return Err(malformed_request_error("the request's fields are nested too deeply"));
@@ -61,7 +61,7 @@ impl MessageAndValueCounts {
         while !rest.is_empty() {
             self.values += 1;
             if self.values > MAX_TOML_KEYS_AND_VALUES {
-                return Err(errors::too_many_entries(MAX_TOML_KEYS_AND_VALUES, "values"));
+                return Err(errors::request_too_large_error(MAX_TOML_KEYS_AND_VALUES, "values"));
             }
             let (number, wire_type) = decode_key(&mut rest).map_err(malformed_request_error)?;
             let len = match wire_type {

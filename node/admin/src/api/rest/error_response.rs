@@ -86,7 +86,7 @@ impl ErrorResponse {
 
 impl From<Status> for ErrorResponse {
     fn from(status: Status) -> ErrorResponse {
-        let problems = error_details::problems_from_status(&status);
+        let problems = error_details::error_details_from_grpc_status(&status);
         ErrorResponse {
             http_status: http_status(status.code()),
             grpc_code: status.code(),

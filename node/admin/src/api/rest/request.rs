@@ -3,7 +3,7 @@
 use axum::extract::Query;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use komainu_config::document::{self, FieldLineNumbers};
-use komainu_config::limits::{MAX_TABLES_PER_ARRAY, MAX_TOML_KEYS_AND_VALUES};
+use komainu_config::limits::{MAX_PARSED_OBJECT_COUNT, MAX_TOML_KEYS_AND_VALUES};
 use komainu_proto::admin::Document;
 use komainu_proto::text;
 use prost::Message as _;
@@ -131,11 +131,11 @@ fn check_json_value_count(text: &str) -> Result<(), Status> {
             b',' | b'[' if !in_string => values += 1,
             _ => {}
         }
-        if objects > MAX_TABLES_PER_ARRAY {
-            return Err(errors::too_many_entries(MAX_TABLES_PER_ARRAY, "objects"));
+        if objects > MAX_PARSED_OBJECT_COUNT {
+            return Err(errors::request_too_large_error(MAX_PARSED_OBJECT_COUNT, "objects"));
         }
         if values > MAX_TOML_KEYS_AND_VALUES {
-            return Err(errors::too_many_entries(MAX_TOML_KEYS_AND_VALUES, "values"));
+            return Err(errors::request_too_large_error(MAX_TOML_KEYS_AND_VALUES, "values"));
         }
         at += 1;
     }

@@ -48,7 +48,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>, keys: &ScramKeyCache) 
     let database = check.database.as_deref().unwrap_or(DEFAULT_DATABASE);
     let parameters = format!("user\0{user}\0database\0{database}\0application_name\0komainu\0\0");
     session.send(&with_length_prefix(&[&PROTOCOL_VERSION, parameters.as_bytes()].concat())).await?;
-    let (method, challenge) = read_authentication(session).await?;
+    let (method, challenge) = read_authentication_request(session).await?;
     if method != AUTH_OK {
         match (password, check.role) {
             ("", None) => return Ok("prompted for a password".to_owned()),
@@ -62,14 +62,14 @@ pub(super) async fn probe(session: &mut CheckSession<'_>, keys: &ScramKeyCache) 
         }
     }
     session.quit_message = TERMINATE;
-    read_until_ready(session).await?;
+    read_until_ready_for_query(session).await?;
     session.expected_response = "the query result".to_owned();
     if check.role.is_none() {
         send_message(session, b'Q', b"SELECT 1\0").await?;
-        return read_until_ready(session).await.map(|_| "ran a query".to_owned());
+        return read_until_ready_for_query(session).await.map(|_| "ran a query".to_owned());
     }
     send_message(session, b'Q', b"SELECT pg_catalog.pg_is_in_recovery()\0").await?;
-    match read_until_ready(session).await?.last() {
+    match read_until_ready_for_query(session).await?.last() {
         Some(value @ (b't' | b'f')) => verify_replication_role(check, *value == b't'),
         _ => Err("pg_is_in_recovery() returned no value".to_owned()),
     }
@@ -96,10 +96,10 @@ async fn authenticate(
             let len = (first.len() as u32).to_be_bytes();
             send_message(session, b'p', &[scram::SASL_MECHANISM, b"\0", &len, first.as_bytes()].concat())
                 .await?;
-            let server_first = expect_authentication(session, AUTH_SASL_CONTINUE).await?;
+            let server_first = expect_authentication_request(session, AUTH_SASL_CONTINUE).await?;
             let (last, signature) = exchange.client_final_message(&server_first, password, keys).await?;
             send_message(session, b'p', last.as_bytes()).await?;
-            if expect_authentication(session, AUTH_SASL_FINAL).await? != signature.as_bytes() {
+            if expect_authentication_request(session, AUTH_SASL_FINAL).await? != signature.as_bytes() {
                 return Err("the server sent an invalid SCRAM signature".to_owned());
             }
         }
@@ -109,18 +109,21 @@ async fn authenticate(
             ));
         }
     }
-    expect_authentication(session, AUTH_OK).await.map(drop)
+    expect_authentication_request(session, AUTH_OK).await.map(drop)
 }
 
-async fn expect_authentication(session: &mut CheckSession<'_>, expected: u32) -> Result<Vec<u8>, String> {
-    match read_authentication(session).await? {
+async fn expect_authentication_request(
+    session: &mut CheckSession<'_>,
+    expected: u32,
+) -> Result<Vec<u8>, String> {
+    match read_authentication_request(session).await? {
         (code, data) if code == expected => Ok(data),
         (code, _) => Err(format!("unexpected authentication request {code}")),
     }
 }
 
 /// Reads an authentication request and returns its code and data.
-async fn read_authentication(session: &mut CheckSession<'_>) -> Result<(u32, Vec<u8>), String> {
+async fn read_authentication_request(session: &mut CheckSession<'_>) -> Result<(u32, Vec<u8>), String> {
     loop {
         let (kind, body) = read_message(session).await?;
         match (kind, body.split_first_chunk()) {
@@ -132,7 +135,7 @@ async fn read_authentication(session: &mut CheckSession<'_>) -> Result<(u32, Vec
 }
 
 /// Reads until the server is ready for a query, and returns the last data row, if there was one.
-async fn read_until_ready(session: &mut CheckSession<'_>) -> Result<Vec<u8>, String> {
+async fn read_until_ready_for_query(session: &mut CheckSession<'_>) -> Result<Vec<u8>, String> {
     let mut row = Vec::new();
     loop {
         match read_message(session).await? {

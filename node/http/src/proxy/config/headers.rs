@@ -67,7 +67,7 @@ pub fn render_frontend_rules(out: &mut String, speaks_h2: bool) {
 }
 
 /// Writes the rules for `request_headers` and `response_headers`.
-pub fn render_service_rules(out: &mut String, http: &Http) {
+pub fn render_configured_header_rules(out: &mut String, http: &Http) {
     for (direction, headers) in [("request", &http.request_headers), ("response", &http.response_headers)] {
         let mut written: Vec<String> = Vec::new();
         for (plain, value) in headers.iter().filter_map(|text| split_header(text)) {

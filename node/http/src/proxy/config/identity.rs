@@ -30,7 +30,7 @@ const LOGIN_HEADER_PREFIXES: [&str; 7] = [
 /// The maximum number of `-` and `_` separators in a header name whose alternative spellings (such
 /// as `X_User` for `X-User`) are removed. Each separator doubles the number of HAProxy rules.
 const MAX_HEADER_NAME_SEPARATORS: usize = 4;
-const HAS_UNDERSCORE_CONDITION: &str = " if { var(txn.has_underscore) -m found }";
+const IF_HEADER_NAME_HAS_UNDERSCORE: &str = " if { var(txn.has_underscore) -m found }";
 
 /// Writes the frontend rules that remove the client's identity headers and set the proxy's own.
 pub fn render_frontend_rules(out: &mut String, listener: &Listener, port: u16) {
@@ -102,7 +102,7 @@ pub fn remove_login_headers(out: &mut String) {
 /// Writes the backend rules that remove alternative spellings (such as `X_User` for `X-User`) of
 /// every header that a service sets or removes. These rules come last, so that custom HAProxy lines
 /// can still read such a header.
-pub fn remove_header_aliases(out: &mut String, http: &Http) {
+pub fn render_delete_header_name_variants(out: &mut String, http: &Http) {
     let names = http.request_headers.iter().filter_map(|text| Some(split_header(text)?.0.to_owned()));
     let names = names.chain(custom_lines::replaced_or_removed_headers(&http.haproxy));
     let names: BTreeSet<String> = names.map(|name| name.to_ascii_lowercase()).collect();
@@ -113,7 +113,7 @@ pub fn remove_header_aliases(out: &mut String, http: &Http) {
 }
 
 fn render_delete_header(out: &mut String, name: &str, match_method: &str) {
-    let when = if name.contains('_') { HAS_UNDERSCORE_CONDITION } else { "" };
+    let when = if name.contains('_') { IF_HEADER_NAME_HAS_UNDERSCORE } else { "" };
     let _ = writeln!(out, "  http-request del-header {}{match_method}{when}", quote(name));
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use komainu_cluster::state::paths::replaced_prefixes;
+use komainu_cluster::state::paths::path_prefixes_to_rewrite;
 use komainu_proto::domain::Http;
 
 use crate::proxy::quote::quote;
@@ -10,7 +10,7 @@ use crate::proxy::quote::quote;
 /// Rules that remove the backend's own port from a redirect. nginx and Apache redirect `/docs` to
 /// `http://HOST:8080/docs/`, with the port that they listen on. `http://HOST:8080//x/` is left
 /// unchanged, because a browser would read `//x/` as another host.
-const REMOVE_BACKEND_PORT_RULES: &str = "  http-response set-var(txn.sent_to) res.fhdr(location),field(3,/),lower if { res.fhdr(location) -m beg http:// https:// }\n  \
+const STRIP_PORT_FROM_REDIRECT_RULES: &str = "  http-response set-var(txn.sent_to) res.fhdr(location),field(3,/),lower if { res.fhdr(location) -m beg http:// https:// }\n  \
                                 http-response set-var-fmt(txn.own) %[var(txn.host)]:%[bc_dst_port] if { var(txn.sent_to) -m found }\n  \
                                 http-response set-header Location /%[res.fhdr(location),field(4,/,0)] if { var(txn.sent_to) -m found } \
                                 { var(txn.sent_to),strcmp(txn.own) eq 0 } !{ res.fhdr(location),field(4,/,0) -m beg / '\\' }\n";
@@ -19,7 +19,7 @@ const REMOVE_BACKEND_PORT_RULES: &str = "  http-response set-var(txn.sent_to) re
 /// (`script.lua`).
 pub fn render_path_rewrite_rules(out: &mut String, http: &Http) {
     let Some(backend_path) = &http.backend_path else {
-        *out += REMOVE_BACKEND_PORT_RULES;
+        *out += STRIP_PORT_FROM_REDIRECT_RULES;
         return;
     };
     let backend_path = backend_path.trim_end_matches('/');
@@ -27,7 +27,7 @@ pub fn render_path_rewrite_rules(out: &mut String, http: &Http) {
     let format = |text: &str| quote(&text.replace('%', "%%"));
     let root = if backend_path.is_empty() { "/" } else { backend_path };
     *out += "  http-request set-var(txn.asked) path\n  http-request set-var(txn.asked_host) req.hdr(host)\n";
-    let mut paths: Vec<&str> = replaced_prefixes(http).collect();
+    let mut paths: Vec<&str> = path_prefixes_to_rewrite(http).collect();
     paths.sort_by_key(|path| path.len());
     for path in &paths {
         let (exact, below) = (quote(path), quote(&format!("{path}/")));

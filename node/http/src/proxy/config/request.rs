@@ -20,14 +20,14 @@ pub fn render_initial_request_rules(out: &mut String, listener: &Listener) {
     }
     *out += "  acl via-trusted-proxy var(txn.trusted) -m found\n";
     if !listener.trusted_proxies.is_empty() {
-        render_client_address(out, listener);
+        render_real_client_ip_rules(out, listener);
     }
 }
 
 /// Walks `X-Forwarded-For` from its last entry, for as long as the current address is a trusted
 /// proxy. The walk stops at the first entry that is not an address, because everything before that
 /// entry may come from the client.
-fn render_client_address(out: &mut String, listener: &Listener) {
+fn render_real_client_ip_rules(out: &mut String, listener: &Listener) {
     for network in &listener.trusted_proxies {
         let _ = writeln!(out, "  acl is-trusted-proxy src {network}");
     }

@@ -16,7 +16,7 @@ use super::{
 use crate::proxy::model::{HaproxyConfigModel, Pool, RouteTarget};
 use crate::proxy::quote::quote;
 use crate::proxy::routes::target_name;
-use crate::proxy::servers::{self, HaproxyServers, PoolPaths};
+use crate::proxy::servers::{self, BackendSectionFilePaths, HaproxyServers};
 use crate::proxy::{passthrough, stick_table};
 
 /// Minimum time in ms that a client gets for its PROXY header and TLS handshake.
@@ -34,9 +34,9 @@ pub fn render_services(
     locations: &HaproxyConfigPaths,
     servers: &HaproxyServers,
 ) {
-    let no_files = PoolPaths::default();
+    let no_files = BackendSectionFilePaths::default();
     let pools = model.pools.iter().enumerate().filter(|(_, pool)| pool.is_tcp());
-    let pools: BTreeMap<&str, (&Pool, &PoolPaths)> = pools
+    let pools: BTreeMap<&str, (&Pool, &BackendSectionFilePaths)> = pools
         .map(|(i, pool)| (pool.name.as_str(), (pool, locations.pool_paths.get(i).unwrap_or(&no_files))))
         .collect();
     if pools.is_empty() {
@@ -83,7 +83,7 @@ fn connection_setup_timeout_ms(pool: &Pool) -> u32 {
 }
 
 /// Writes the frontend rules for `allow`, `deny` and `client_rate`.
-fn render_client_policy(out: &mut String, pool: &Pool, files: &PoolPaths) {
+fn render_client_policy(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths) {
     // Connection rules run before the TLS handshake, but also before the PROXY header is read.
     let rule = if pool.proxy_settings.proxy_protocol_from.is_empty() {
         "tcp-request connection"
@@ -101,12 +101,12 @@ fn render_client_policy(out: &mut String, pool: &Pool, files: &PoolPaths) {
             "  {rule} track-sc0 src,ipmask(32,64) table {}\n  \
              {rule} reject if {{ sc_gpc0_rate(0) ge {rate} }}\n  \
              {rule} sc-inc-gpc0(0)\n",
-            rate_table_name(pool)
+            rate_limit_stick_table_name(pool)
         );
     }
 }
 
-fn rate_table_name(pool: &Pool) -> String {
+fn rate_limit_stick_table_name(pool: &Pool) -> String {
     quote(&format!("rate:{}", pool.name))
 }
 
@@ -118,10 +118,10 @@ fn render_access_log(out: &mut String, pool: &Pool) {
     }
 }
 
-fn render_backend(out: &mut String, pool: &Pool, files: &PoolPaths, servers: &HaproxyServers) {
+fn render_backend(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths, servers: &HaproxyServers) {
     if pool.client_policy.rate_limit.is_some() {
         // The frontends of all VIPs of the service share this table.
-        let _ = writeln!(out, "backend {}\n  {RATE_LIMIT_STICK_TABLE}", rate_table_name(pool));
+        let _ = writeln!(out, "backend {}\n  {RATE_LIMIT_STICK_TABLE}", rate_limit_stick_table_name(pool));
     }
     render_backend_section_start(out, pool);
     if let Some(idle_ms) = pool.tcp_idle_ms {

@@ -60,17 +60,14 @@ impl TlsFiles {
         for (host, tls) in &listener.tls_by_host {
             let options = match known.get(tls) {
                 Some(options) => String::clone(options),
-                None => {
-                    files.build_tls_options(tls)?
-                        + &options_overriding_default_tls(tls, &listener.default_tls)
-                }
+                None => files.build_tls_options(tls)? + &crt_list_tls_overrides(tls, &listener.default_tls),
             };
             known.insert(tls, options.clone());
             tls_by_host.insert(host.clone(), options);
         }
-        let list = process::memory_file(
+        let list = process::create_in_memory_file(
             "komainu-certificates",
-            &sni::render_list_with_options(offered, listed, &tls_by_host, now_ms),
+            &sni::render_per_host_crt_list(offered, listed, &tls_by_host, now_ms),
         )?;
         files.certificate_list = Some(process::fd_path(&list));
         files.inherited_fds.push(list);
@@ -90,7 +87,8 @@ impl TlsFiles {
             let Some(text) = text else { continue };
             // Keep only the PEM blocks with this label, in the canonical PEM form that OpenSSL
             // reads.
-            let file = process::memory_file("komainu-authorities", &pem::filter_by_label(text, kind))?;
+            let file =
+                process::create_in_memory_file("komainu-authorities", &pem::filter_by_label(text, kind))?;
             let _ = write!(options, " {before} {}{after}", process::fd_path(&file));
             self.inherited_fds.push(file);
         }
@@ -100,7 +98,7 @@ impl TlsFiles {
 
 /// Returns the `crt-list` options that keep a host name from inheriting the listener's default TLS
 /// settings.
-fn options_overriding_default_tls(tls: &ClientTls, default_tls: &ClientTls) -> String {
+fn crt_list_tls_overrides(tls: &ClientTls, default_tls: &ClientTls) -> String {
     let mut options = String::new();
     if tls.profile.is_none() && default_tls.profile.is_some() {
         let _ = write!(options, " ssl-min-ver TLSv1.2 ciphers {CIPHERS}");
@@ -140,7 +138,7 @@ pub fn require_matching_sni(out: &mut String) {
 /// `client_ca` serves some paths of `api.example.com`. Requests for the other paths of that host
 /// reach this service.
 pub fn deny_client_ca_mismatch(out: &mut String, model: &HaproxyConfigModel, pool: &Pool) {
-    for host in hosts_with_other_cas(model, pool) {
+    for host in hosts_with_different_client_ca(model, pool) {
         let (variable, name) = match host.strip_prefix("*.") {
             Some(domain) => ("txn.domain", domain),
             None => ("txn.host", host),
@@ -153,14 +151,19 @@ pub fn deny_client_ca_mismatch(out: &mut String, model: &HaproxyConfigModel, poo
     }
 }
 
-fn hosts_with_other_cas<'m>(model: &'m HaproxyConfigModel, pool: &Pool) -> BTreeSet<&'m str> {
+fn hosts_with_different_client_ca<'m>(model: &'m HaproxyConfigModel, pool: &Pool) -> BTreeSet<&'m str> {
     let is_here = |to: &RouteTarget| matches!(to, RouteTarget::Pool(name) if *name == pool.name);
     let (ca, crl) = (&pool.proxy_settings.client_ca, &pool.proxy_settings.client_crl);
     let mut found = BTreeSet::new();
     for listener in model.listeners.values().filter(|listener| !listener.tls_by_host.is_empty()) {
         let routes = listener.routes.iter().filter(|((host, _), _)| host.starts_with('*'));
         let routes = routes.filter(|(_, route)| {
-            route.targets_by_header_match.iter().map(|(_, to)| to).chain(&route.default_target).any(is_here)
+            route
+                .header_based_route_targets
+                .iter()
+                .map(|(_, to)| to)
+                .chain(&route.default_target)
+                .any(is_here)
         });
         let wildcards: BTreeSet<&str> = routes.map(|((host, _), _)| host.as_str()).collect();
         let reaches_pool = |host: &str| {

@@ -38,7 +38,7 @@ fn reachable_services_by_host(listener: &Listener) -> Vec<(&str, BTreeSet<&str>)
         let (services, takes_all) = own.entry(host).or_default();
         *takes_all |= path == "/" && route.default_target.is_some();
         for target in
-            route.targets_by_header_match.iter().map(|(_, target)| target).chain(&route.default_target)
+            route.header_based_route_targets.iter().map(|(_, target)| target).chain(&route.default_target)
         {
             if let RouteTarget::Pool(name) = target {
                 services.insert(name);
@@ -95,7 +95,7 @@ mod tests {
             let services = vec![service("protected", protected, 80, url), service("open", open, port, None)];
             let model = HaproxyConfigModel::from_document(&Document { groups: Vec::new(), services });
             let flags: Vec<bool> =
-                model.pools.iter().map(|pool| pool.shares_host_with_auth_service).collect();
+                model.pools.iter().map(|pool| pool.shares_hostname_with_protected_service).collect();
             assert_eq!(flags, [true, affected], "{protected} and {open}");
         }
     }

@@ -3,13 +3,13 @@
 
 use std::io;
 
-use super::{ProxyStatistics, ReplacedProcess, ServerKey, lock, query_statistics};
-use crate::proxy::runtime_api::{self, CliSession};
+use super::{ProxyStatistics, ReplacedProcess, ServiceAndBackendName, lock, query_statistics};
+use crate::proxy::runtime_api::{self, RuntimeApiSession};
 
 /// The placeholder server name that `show sess` prints for a session that is still queued.
-const NO_SERVER: &str = "<none>";
+const QUEUED_SESSION_SERVER_NAME: &str = "<none>";
 /// The lowest state of a backend connection that has been established (HAProxy's `SC_ST_RDY`).
-const MIN_ESTABLISHED_STATE_CODE: u8 = 7;
+const MIN_ESTABLISHED_CONNECTION_STATE: u8 = 7;
 
 /// A line of `show sess` (HAProxy's management guide, section 9.3).
 #[derive(Debug, PartialEq, Eq)]
@@ -27,11 +27,11 @@ impl HaproxySession<'_> {
         let (id, words) = line.split_once(':')?;
         let word = |name: &str| words.split(' ').find_map(|word| word.strip_prefix(name));
         let state = word("scb=[").and_then(|rest| rest.split(',').next()?.parse::<u8>().ok());
-        let is_connecting = state.is_some_and(|state| state < MIN_ESTABLISHED_STATE_CODE);
+        let is_connecting = state.is_some_and(|state| state < MIN_ESTABLISHED_CONNECTION_STATE);
         Some(HaproxySession { id, service: word("be=service:")?, server: word("srv=")?, is_connecting })
     }
 
-    fn uses_any_server(&self, servers: &[ServerKey]) -> bool {
+    fn uses_any_server(&self, servers: &[ServiceAndBackendName]) -> bool {
         servers.iter().any(|(service, server)| service == self.service && server == self.server)
     }
 }
@@ -40,9 +40,9 @@ impl HaproxySession<'_> {
 #[derive(Clone, Debug)]
 pub(super) enum SessionFilter {
     /// All sessions of these servers.
-    All(Vec<ServerKey>),
+    All(Vec<ServiceAndBackendName>),
     /// The sessions that these servers have accepted.
-    Established(Vec<ServerKey>),
+    Established(Vec<ServiceAndBackendName>),
     /// The sessions in the queues of these services.
     Queued(Vec<String>),
 }
@@ -53,7 +53,7 @@ impl SessionFilter {
             SessionFilter::All(servers) => session.uses_any_server(servers),
             SessionFilter::Established(servers) => session.uses_any_server(servers) && !session.is_connecting,
             SessionFilter::Queued(services) => {
-                session.server == NO_SERVER && services.iter().any(|s| s == session.service)
+                session.server == QUEUED_SESSION_SERVER_NAME && services.iter().any(|s| s == session.service)
             }
         }
     }
@@ -74,7 +74,7 @@ impl ReplacedProcess {
 
 impl ProxyStatistics {
     /// Closes the client sessions of `servers` in all HAProxy processes.
-    pub(in crate::proxy) fn close_sessions(&self, servers: &[ServerKey]) {
+    pub(in crate::proxy) fn close_sessions(&self, servers: &[ServiceAndBackendName]) {
         let newest = lock(&self.process_registry).newest_runtime_api_socket.clone();
         if let Some(socket) = newest {
             // A command fails harmlessly if the process started after the backend was removed.
@@ -88,7 +88,7 @@ impl ProxyStatistics {
 
     /// Like [`ProxyStatistics::close_sessions`], but spares the sessions that are still connecting,
     /// because HAProxy retries them on another backend.
-    pub(in crate::proxy) fn close_established_sessions(&self, servers: &[ServerKey]) {
+    pub(in crate::proxy) fn close_established_sessions(&self, servers: &[ServiceAndBackendName]) {
         let filter = SessionFilter::Established(servers.to_vec());
         let is_due = |session: &HaproxySession<'_>| filter.matches(session);
         let newest = lock(&self.process_registry).newest_runtime_api_socket.clone();
@@ -121,14 +121,17 @@ impl ProxyStatistics {
 
     /// In old HAProxy processes, closes the established sessions of each server for which
     /// `is_unusable` returns `true`.
-    pub(in crate::proxy) fn close_unusable_sessions(&self, is_unusable: impl Fn(&ServerKey) -> bool) {
+    pub(in crate::proxy) fn close_unusable_sessions(
+        &self,
+        is_unusable: impl Fn(&ServiceAndBackendName) -> bool,
+    ) {
         for process in lock(&self.replaced_processes).iter_mut() {
             // Query the statistics first, because they are much shorter than the list of sessions.
             let statistics =
                 query_statistics(&mut process.runtime_api_session).unwrap_or_default().into_iter();
             let in_use =
                 statistics.filter(|(_, counts)| counts.active_requests > 0).map(|(server, _)| server);
-            let servers: Vec<ServerKey> = in_use.filter(&is_unusable).collect();
+            let servers: Vec<ServiceAndBackendName> = in_use.filter(&is_unusable).collect();
             if !servers.is_empty() {
                 let _ = close_matching_sessions(&mut process.runtime_api_session, |s| {
                     s.uses_any_server(&servers) && !s.is_connecting
@@ -147,13 +150,13 @@ impl ProxyStatistics {
     }
 }
 
-fn shutdown_command((service, server): &ServerKey) -> String {
+fn shutdown_command((service, server): &ServiceAndBackendName) -> String {
     format!("shutdown sessions server service:{service}/{server}")
 }
 
 /// Closes sessions one by one, because a stopping process rejects `shutdown sessions server`.
 fn close_matching_sessions(
-    process: &mut CliSession,
+    process: &mut RuntimeApiSession,
     is_due: impl Fn(&HaproxySession<'_>) -> bool,
 ) -> io::Result<()> {
     let list = process.query("show sess")?;

@@ -18,7 +18,7 @@ pub(super) const MAX_ENTRIES_PER_RESPONSE: usize = 8192;
 /// Limits how often a stick table entry is resent to the other balancers, so that a busy client
 /// does not cause one message per connection. An entry is resent when its expiry has advanced by
 /// the persistence timeout divided by this number.
-const RESYNCS_PER_ENTRY_LIFETIME: u32 = 16;
+const PEER_UPDATES_PER_PERSISTENCE_TIMEOUT: u32 = 16;
 /// A persistence entry is always synchronised again if its expiry has advanced by more than this.
 const MAX_UNSYNCED_EXPIRY_DRIFT: Duration = Duration::from_secs(10);
 
@@ -166,7 +166,8 @@ impl PersistenceStore {
         let (mut tables, now) = (self.lock(), Instant::now());
         let StoredStickTables { last_change_sequence: sequence, by_service } = &mut *tables;
         let Some(table) = by_service.get_mut(&service) else { return };
-        let refresh_step = (table.timeout / RESYNCS_PER_ENTRY_LIFETIME).min(MAX_UNSYNCED_EXPIRY_DRIFT);
+        let refresh_step =
+            (table.timeout / PEER_UPDATES_PER_PERSISTENCE_TIMEOUT).min(MAX_UNSYNCED_EXPIRY_DRIFT);
         for (client, new) in entries.filter(|(_, new)| new.expires_at > now) {
             let new = new.with_expiry_capped(now + table.timeout);
             let known =

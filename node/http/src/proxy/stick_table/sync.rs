@@ -22,7 +22,7 @@ use super::store::{MAX_ENTRIES_PER_RESPONSE, PendingWrite, StickEntryOrigin, Sti
 use super::{PersistenceStore, SourcePersistence, table_name};
 use crate::proxy::model::HaproxyConfigModel;
 use crate::proxy::runtime_api;
-use crate::proxy::servers::{HaproxyServers, PoolPaths};
+use crate::proxy::servers::{BackendSectionFilePaths, HaproxyServers};
 use crate::proxy::statistics::ProxyStatistics;
 
 /// The shortest interval between two reads of a stick table, and between two queries to a peer.
@@ -46,13 +46,13 @@ pub struct StickTableSync {
     time_spent_reading_tables: Duration,
     next_table_read_at: Instant,
     /// The stick tables of the running HAProxy process, by service name.
-    tables: BTreeMap<String, ProcessStickTable>,
+    tables: BTreeMap<String, HaproxyStickTableState>,
     peers: BTreeMap<NodeId, PeerSyncProgress>,
     next_peer_pull_at: Instant,
 }
 
 /// The stick table of one service in the running process.
-struct ProcessStickTable {
+struct HaproxyStickTableState {
     /// The path of the HAProxy map from client address to server. HAProxy uses this map until the
     /// stick table has been filled.
     fallback_client_map_path: Option<String>,
@@ -62,7 +62,7 @@ struct ProcessStickTable {
 #[derive(Default)]
 struct PeerSyncProgress {
     /// The peer's session ID, and the sequence number up to which its changes have been merged.
-    merge_cursor: Arc<Mutex<PersistenceQuery>>,
+    last_merged_peer_position: Arc<Mutex<PersistenceQuery>>,
     task: Option<JoinHandle<()>>,
 }
 
@@ -113,7 +113,7 @@ impl StickTableSync {
                     cluster.clone(),
                     *node,
                     store,
-                    peer.merge_cursor.clone(),
+                    peer.last_merged_peer_position.clone(),
                 )));
             }
         }
@@ -169,7 +169,7 @@ impl StickTableSync {
     /// which is about to be stopped. HAProxy empties its stick tables when it stops, but must still
     /// route the connections that it has accepted, and the next request on each keep-alive
     /// connection.
-    pub fn prepare_for_stop(&self, socket: &Path, servers: &HaproxyServers) {
+    pub fn write_client_maps_before_stop(&self, socket: &Path, servers: &HaproxyServers) {
         let mut commands = Vec::new();
         for (service, table) in &self.tables {
             let Some(map) = &table.fallback_client_map_path else { continue };
@@ -183,9 +183,13 @@ impl StickTableSync {
 
     /// Schedules all persistence entries to be written to a HAProxy process that has just started
     /// with `model`.
-    pub fn queue_entries_for_new_process(&mut self, model: &HaproxyConfigModel, locations: &[PoolPaths]) {
+    pub fn queue_entries_for_new_process(
+        &mut self,
+        model: &HaproxyConfigModel,
+        locations: &[BackendSectionFilePaths],
+    ) {
         let pools = model.pools.iter().zip(locations).filter(|(pool, _)| pool.persistence.is_some());
-        let table = |files: &PoolPaths| ProcessStickTable {
+        let table = |files: &BackendSectionFilePaths| HaproxyStickTableState {
             fallback_client_map_path: files.persistence_map.clone(),
             is_fully_populated: false,
         };

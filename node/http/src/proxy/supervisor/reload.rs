@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use super::{RunningProxy, SupervisorThread};
 use crate::proxy::config::custom_lines;
 use crate::proxy::files::ProxyFiles;
-use crate::proxy::launch::{self, ListenSockets, StartingProcess};
+use crate::proxy::launch::{self, ListenSockets, StartingHaproxyProcess};
 use crate::proxy::model::{HaproxyConfigModel, SuspensionReason};
 use crate::proxy::process::HaproxyProcess;
 use crate::proxy::runtime_certificates::ChallengeResponses;
@@ -45,7 +45,7 @@ enum StartMode {
 /// A HAProxy process that is loading its configuration, with the settings and files that it was
 /// started with.
 pub(super) struct StartingProxy {
-    process: StartingProcess,
+    process: StartingHaproxyProcess,
     start_mode: StartMode,
     runtime_api_socket: PathBuf,
     files: ProxyFiles,
@@ -97,7 +97,8 @@ impl SupervisorThread {
                 }
                 Some(Err(error)) => {
                     let mut invalid = std::mem::take(&mut starting.invalid_services);
-                    if !self.exclude_certificates(&starting.files) && !exclude_services(&model, &mut invalid)
+                    if !self.exclude_rejected_certificates(&starting.files)
+                        && !exclude_services_with_rejected_lines(&model, &mut invalid)
                     {
                         return Err(error);
                     }
@@ -189,7 +190,7 @@ impl SupervisorThread {
             // Save the persistence entries now, because HAProxy empties its stick tables when it
             // stops.
             self.stick_tables.read_all_tables(&running.runtime_api_socket);
-            self.stick_tables.prepare_for_stop(&running.runtime_api_socket, &servers);
+            self.stick_tables.write_client_maps_before_stop(&running.runtime_api_socket, &servers);
         }
         self.stick_tables.queue_entries_for_new_process(&model, &pools);
         self.replace_process(Some(RunningProxy {
@@ -210,7 +211,7 @@ impl SupervisorThread {
 
     /// Excludes the certificates that HAProxy rejects from later starts. Returns whether there were
     /// any.
-    fn exclude_certificates(&mut self, files: &ProxyFiles) -> bool {
+    fn exclude_rejected_certificates(&mut self, files: &ProxyFiles) -> bool {
         let found = check::rejected_certificates(files).unwrap_or_default();
         for (certificate, reason) in &found {
             let name = &certificate.name;
@@ -243,7 +244,7 @@ fn services_with_invalid_lines(model: &HaproxyConfigModel) -> BTreeSet<String> {
 
 /// Adds the services whose custom lines HAProxy rejects to `invalid`, and returns whether there
 /// were any. Such lines can be stored if they were applied through a node without HAProxy.
-fn exclude_services(model: &HaproxyConfigModel, invalid: &mut BTreeSet<String>) -> bool {
+fn exclude_services_with_rejected_lines(model: &HaproxyConfigModel, invalid: &mut BTreeSet<String>) -> bool {
     let pools: Vec<_> = model.pools.iter().filter(|pool| !invalid.contains(&pool.name)).collect();
     let lines: Vec<&[String]> = pools.iter().map(|pool| pool.proxy_settings.haproxy.as_slice()).collect();
     let found = custom_lines::invalid_lines(&lines).unwrap_or_default();

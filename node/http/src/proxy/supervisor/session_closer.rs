@@ -8,7 +8,7 @@ use komainu_cluster::state::{BackendState, ServiceState, State};
 use komainu_proto::domain::{AdminState, DeadBackend, Health, Mode, Scheduler};
 
 use crate::proxy::config::CONNECT_TIMEOUT_MS;
-use crate::proxy::statistics::{ProxyStatistics, ServerKey};
+use crate::proxy::statistics::{ProxyStatistics, ServiceAndBackendName};
 
 /// HAProxy's connect timeout. After this time, pending connections to a dead backend have been
 /// retried on another backend, so closing the dead backend's sessions does not affect them.
@@ -22,9 +22,9 @@ const STALE_SESSION_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct SessionCloser {
     /// For each backend, the time at which all its sessions are closed, unless it becomes usable
     /// again first.
-    scheduled_closes: BTreeMap<ServerKey, Instant>,
+    scheduled_closes: BTreeMap<ServiceAndBackendName, Instant>,
     /// The backends whose established sessions must be closed immediately.
-    close_established_now: Vec<ServerKey>,
+    backends_to_disconnect_now: Vec<ServiceAndBackendName>,
     /// Services whose active backend has changed.
     failed_over_services: BTreeSet<String>,
     last_stale_session_scan_at: Option<Instant>,
@@ -64,7 +64,7 @@ impl SessionCloser {
                     self.failed_over_services.insert(server.0.clone());
                 }
                 if is_dead && !is_active_backup {
-                    self.close_established_now
+                    self.backends_to_disconnect_now
                         .extend(closes_sessions_immediately(service).then(|| server.clone()));
                     self.scheduled_closes.insert(server, now + CONNECT_TIMEOUT);
                 } else {
@@ -86,15 +86,15 @@ impl SessionCloser {
         if !due.is_empty() {
             processes.close_sessions(&due);
         }
-        if !self.close_established_now.is_empty() {
-            processes.close_established_sessions(&std::mem::take(&mut self.close_established_now));
+        if !self.backends_to_disconnect_now.is_empty() {
+            processes.close_established_sessions(&std::mem::take(&mut self.backends_to_disconnect_now));
         }
         if self
             .last_stale_session_scan_at
             .is_none_or(|at| now.duration_since(at) >= STALE_SESSION_SCAN_INTERVAL)
         {
             self.last_stale_session_scan_at = Some(now);
-            close_old_process_stale_sessions(processes, state);
+            close_sessions_to_unusable_backends(processes, state);
         }
     }
 }
@@ -102,7 +102,7 @@ impl SessionCloser {
 /// Closes the sessions that old HAProxy processes have opened to unusable backends. Such a process
 /// cannot disable a server, so it still connects its queued clients, and those with a slow TLS
 /// handshake, to any backend that it knew.
-fn close_old_process_stale_sessions(processes: &ProxyStatistics, state: &State) {
+fn close_sessions_to_unusable_backends(processes: &ProxyStatistics, state: &State) {
     let is_swept =
         |s: &ServiceState| closes_sessions_immediately(s) && s.config.dead_backend != DeadBackend::Keep;
     if state.services.iter().any(|s| is_swept(s)) {
@@ -132,7 +132,7 @@ fn backend_may_keep_sessions(service: &ServiceState, backend: &BackendState) -> 
 
 fn find_backend<'a>(
     state: &'a State,
-    (service, backend): &ServerKey,
+    (service, backend): &ServiceAndBackendName,
 ) -> Option<(&'a ServiceState, &'a BackendState)> {
     let service = state.service_named(service).filter(|s| s.config.mode.is_proxied())?;
     Some((service.as_ref(), service.backend_named(backend)?))

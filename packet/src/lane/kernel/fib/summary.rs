@@ -27,7 +27,7 @@ pub(crate) fn summarize_routes<'a>(
             summary.default_hop = Some(*hop);
             continue;
         }
-        let (address, bits) = address_match_bits(network);
+        let (address, bits) = address_bits_for_prefix_match(network);
         // Clear the host bits, and limit the prefix to the length that the route summary supports.
         let len = u32::from(len).min(bits);
         let mask = ((1 << len) - 1) << (bits - len);
@@ -56,7 +56,7 @@ pub(crate) fn summarize_routes<'a>(
 
 /// Returns the leading bits of an address that the route summary matches on, and their count: 32
 /// for IPv4 and 63 for IPv6.
-fn address_match_bits(address: IpAddr) -> (u64, u32) {
+fn address_bits_for_prefix_match(address: IpAddr) -> (u64, u32) {
     match address {
         IpAddr::V4(v4) => (u64::from(v4.to_bits()), 32),
         IpAddr::V6(v6) => ((v6.to_bits() >> 65) as u64, 63),
@@ -91,7 +91,7 @@ mod tests {
     /// Looks up an address in the summary in the same way as the eBPF program.
     fn lookup_in_summary(paths: &[RouteSummary; 2], to: &str) -> u64 {
         let to: IpAddr = to.parse().unwrap();
-        let (at, _) = address_match_bits(to);
+        let (at, _) = address_bits_for_prefix_match(to);
         let paths = &paths[usize::from(to.is_ipv6())];
         if paths.networks.iter().any(|n| at & n.mask == n.prefix) { 0 } else { paths.default_hop }
     }

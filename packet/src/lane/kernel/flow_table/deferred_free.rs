@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use super::background::{join_background_thread, spawn_background_thread};
-use super::pool::FlowTableMapsOfMaps;
+use super::pool::FlowTableOuterBpfMaps;
 use crate::lane::kernel::sys::insert_inner_map;
 
 /// Removed flow records are freed in batches, with one RCU grace period per batch. This is the
@@ -22,22 +22,22 @@ const MIN_FREES_PER_RCU_GRACE_PERIOD: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct DeferredFreeList {
     /// The records of removed flows for which no RCU grace period has started yet.
-    pending_cells: Vec<u32>,
+    records_awaiting_rcu_grace_period: Vec<u32>,
     /// The records of removed flows that can be reused once `grace_period_thread` has finished.
-    cells_in_grace_period: Vec<u32>,
+    records_in_rcu_grace_period: Vec<u32>,
     grace_period_thread: Option<JoinHandle<io::Result<()>>>,
-    bpf_maps_of_maps: Arc<FlowTableMapsOfMaps>,
+    bpf_maps_of_maps: Arc<FlowTableOuterBpfMaps>,
     first_pool_block_fd: Arc<OwnedFd>,
 }
 
 impl DeferredFreeList {
     /// Creates an empty queue of flow records that are waiting to be freed. `first_block` must be
     /// the inner map at key 0 of `outer.pool_blocks`.
-    pub(crate) fn new(outer: Arc<FlowTableMapsOfMaps>, first_block: OwnedFd) -> DeferredFreeList {
+    pub(crate) fn new(outer: Arc<FlowTableOuterBpfMaps>, first_block: OwnedFd) -> DeferredFreeList {
         let (cells, in_grace_period) = (Vec::new(), Vec::new());
         DeferredFreeList {
-            pending_cells: cells,
-            cells_in_grace_period: in_grace_period,
+            records_awaiting_rcu_grace_period: cells,
+            records_in_rcu_grace_period: in_grace_period,
             grace_period_thread: None,
             bpf_maps_of_maps: outer,
             first_pool_block_fd: Arc::new(first_block),
@@ -45,11 +45,11 @@ impl DeferredFreeList {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.pending_cells.len() + self.cells_in_grace_period.len()
+        self.records_awaiting_rcu_grace_period.len() + self.records_in_rcu_grace_period.len()
     }
 
     pub(crate) fn add(&mut self, cell: u32) {
-        self.pending_cells.push(cell);
+        self.records_awaiting_rcu_grace_period.push(cell);
     }
 
     /// Moves the flow records whose RCU grace period has ended to `free`. Starts the next grace
@@ -60,13 +60,13 @@ impl DeferredFreeList {
                 Ok(()) => &mut *free,
                 Err(error) => {
                     tracing::debug!(%error, "failed to wait for an RCU grace period: removed flow entries will be freed later");
-                    &mut self.pending_cells
+                    &mut self.records_awaiting_rcu_grace_period
                 }
             };
-            freed.append(&mut self.cells_in_grace_period);
+            freed.append(&mut self.records_in_rcu_grace_period);
         }
         if self.grace_period_thread.is_none()
-            && self.pending_cells.len() >= free.len().max(MIN_FREES_PER_RCU_GRACE_PERIOD)
+            && self.records_awaiting_rcu_grace_period.len() >= free.len().max(MIN_FREES_PER_RCU_GRACE_PERIOD)
         {
             let (outer, map) = (Arc::clone(&self.bpf_maps_of_maps), Arc::clone(&self.first_pool_block_fd));
             // Overwrite an entry of the map of maps with its current value. The update returns only
@@ -74,7 +74,10 @@ impl DeferredFreeList {
             if let Ok(thread) = spawn_background_thread(move || insert_inner_map(&outer.pool_blocks, 0, &map))
             {
                 self.grace_period_thread = Some(thread);
-                std::mem::swap(&mut self.pending_cells, &mut self.cells_in_grace_period);
+                std::mem::swap(
+                    &mut self.records_awaiting_rcu_grace_period,
+                    &mut self.records_in_rcu_grace_period,
+                );
             }
         }
     }
@@ -82,11 +85,12 @@ impl DeferredFreeList {
     /// Takes all flow records that are waiting to be freed, without waiting for an RCU grace
     /// period. The eBPF program must not be running.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = u32> {
-        self.pending_cells.drain(..).chain(self.cells_in_grace_period.drain(..))
+        self.records_awaiting_rcu_grace_period.drain(..).chain(self.records_in_rcu_grace_period.drain(..))
     }
 
     #[cfg(test)]
     pub(crate) fn contains(&self, cell: u32) -> bool {
-        self.pending_cells.contains(&cell) || self.cells_in_grace_period.contains(&cell)
+        self.records_awaiting_rcu_grace_period.contains(&cell)
+            || self.records_in_rcu_grace_period.contains(&cell)
     }
 }

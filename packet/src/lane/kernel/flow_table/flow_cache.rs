@@ -21,7 +21,7 @@ use std::sync::Arc;
 use crate::engine::{FIRST_UPPER_SNAT_PORT, FlowCache, SnatReservation};
 use crate::flow::{BackendKey, Flow, FlowKey};
 use crate::lane::kernel::abi::{self, FlowCell, Plain};
-use crate::lane::kernel::maps::{BpfMaps, FlowLookup};
+use crate::lane::kernel::maps::{BpfMaps, FlowLookupMode};
 use crate::time::BootTime;
 
 /// Number of upper hash bits that select a counter in a [`CountingFilter`].
@@ -38,7 +38,7 @@ struct CountingFilter {
 #[derive(Debug)]
 struct TrackedService {
     /// Whether all of the service's tracked flows were written to the kernel's flow table.
-    all_flows_mirrored: bool,
+    all_flows_in_ebpf_table: bool,
     /// A counting filter that lets the eBPF program skip the lookup for flows that are not tracked.
     /// It is `None` if the service uses full NAT, or if all filters are in use.
     flow_hash_filter: Option<CountingFilter>,
@@ -49,7 +49,7 @@ struct TrackedService {
 pub struct EbpfFlowTableWriter {
     maps: Arc<BpfMaps>,
     services: HashMap<u32, TrackedService>,
-    free_filters: Vec<u32>,
+    unused_flow_filter_ids: Vec<u32>,
 }
 
 impl EbpfFlowTableWriter {
@@ -59,7 +59,7 @@ impl EbpfFlowTableWriter {
         EbpfFlowTableWriter {
             maps,
             services: HashMap::new(),
-            free_filters: (0..abi::MAX_FLOW_FILTERS).rev().collect(),
+            unused_flow_filter_ids: (0..abi::MAX_FLOW_FILTERS).rev().collect(),
         }
     }
 
@@ -71,7 +71,7 @@ impl EbpfFlowTableWriter {
         // A full-NAT service tracks every flow, so a hash filter could never save a lookup.
         if service.flow_count == 1
             && flow.backend_key().is_none()
-            && let Some(number) = self.free_filters.pop()
+            && let Some(number) = self.unused_flow_filter_ids.pop()
         {
             self.maps.clear_flow_filter(number);
             let counts = vec![0; 1 << FILTER_HASH_BITS].into_boxed_slice();
@@ -109,7 +109,7 @@ impl EbpfFlowTableWriter {
         let flags = flag(flow.is_in_steady_state(), abi::FLOW_STEADY)
             | flag(bound.is_some(), abi::FLOW_BOUND)
             | flag(offloaded, abi::FLOW_OFFLOADED);
-        if !is_mirrored(flow) {
+        if !belongs_in_ebpf_flow_table(flow) {
             self.erase_flow(flow);
             return Ok(());
         }
@@ -136,13 +136,13 @@ impl EbpfFlowTableWriter {
 
     fn publish_flow_lookup_mode(&self, service: u32) {
         let lookup = match self.services.get(&service) {
-            None => FlowLookup::Disabled,
-            Some(of) => FlowLookup::Enabled {
-                all_flows_mirrored: of.all_flows_mirrored,
+            None => FlowLookupMode::Disabled,
+            Some(of) => FlowLookupMode::Enabled {
+                all_flows_in_ebpf_table: of.all_flows_in_ebpf_table,
                 filter_id: of.flow_hash_filter.as_ref().map(|f| f.filter_id),
             },
         };
-        self.maps.set_flow_lookup(service, lookup);
+        self.maps.set_service_flow_lookup_mode(service, lookup);
     }
 }
 
@@ -152,14 +152,14 @@ fn is_offloaded(flow: &Flow) -> bool {
 }
 
 /// Returns whether the flow, in its current state, belongs in the eBPF flow table.
-fn is_mirrored(flow: &Flow) -> bool {
+fn belongs_in_ebpf_flow_table(flow: &Flow) -> bool {
     flow.is_in_steady_state() || flow.snat_protocol_and_port().is_none() || is_offloaded(flow)
 }
 
 impl FlowCache for EbpfFlowTableWriter {
     fn insert_flow(&mut self, flow: &Flow, hash: u32) {
         self.add_to_filter(flow, hash);
-        if is_mirrored(flow) {
+        if belongs_in_ebpf_flow_table(flow) {
             self.update_flow(flow);
         }
     }
@@ -171,7 +171,7 @@ impl FlowCache for EbpfFlowTableWriter {
             // it.
             self.erase_flow(flow);
             if let Some(service) = self.services.get_mut(&flow.service())
-                && std::mem::replace(&mut service.all_flows_mirrored, false)
+                && std::mem::replace(&mut service.all_flows_in_ebpf_table, false)
             {
                 self.publish_flow_lookup_mode(flow.service());
             }
@@ -179,7 +179,7 @@ impl FlowCache for EbpfFlowTableWriter {
     }
 
     fn remove_flow(&mut self, flow: &Flow, hash: u32) {
-        if is_mirrored(flow) {
+        if belongs_in_ebpf_flow_table(flow) {
             self.erase_flow(flow);
         }
         self.remove_from_filter(flow, hash);
@@ -203,7 +203,7 @@ impl FlowCache for EbpfFlowTableWriter {
     }
 
     fn release_snat_binding(&mut self, reply_tuple: &BackendKey) {
-        self.maps.release_reply_tuple(reply_tuple);
+        self.maps.remove_flow_by_reply_tuple(reply_tuple);
     }
 
     fn on_offloaded_flow_tracked(&mut self, flow: &Flow, hash: u32) {
@@ -226,7 +226,7 @@ impl FlowCache for EbpfFlowTableWriter {
         let before = if consult {
             self.services.insert(
                 service,
-                TrackedService { all_flows_mirrored: true, flow_hash_filter: None, flow_count: 0 },
+                TrackedService { all_flows_in_ebpf_table: true, flow_hash_filter: None, flow_count: 0 },
             )
         } else {
             self.services.remove(&service)
@@ -234,6 +234,6 @@ impl FlowCache for EbpfFlowTableWriter {
         // Detach the flow filter from the service in the BPF map first. Only then may another
         // service reuse the filter.
         self.publish_flow_lookup_mode(service);
-        self.free_filters.extend(before.and_then(|s| s.flow_hash_filter).map(|f| f.filter_id));
+        self.unused_flow_filter_ids.extend(before.and_then(|s| s.flow_hash_filter).map(|f| f.filter_id));
     }
 }

@@ -40,7 +40,7 @@ const EVENTS_PER_CPU_QUOTA_RENEWAL: usize = 256;
 
 /// Divides the flow table's free capacity among the CPUs. One half is split evenly. The other half
 /// goes to the CPUs that have created flows recently.
-fn per_cpu_capacity_shares(room: u64, recent_flows: &[u64]) -> impl Iterator<Item = u64> {
+fn split_flow_capacity_among_cpus(room: u64, recent_flows: &[u64]) -> impl Iterator<Item = u64> {
     let to_all = room / 2 / recent_flows.len().max(1) as u64;
     let among = recent_flows.iter().filter(|made| **made > 0).count().max(1) as u64;
     recent_flows.iter().map(move |made| to_all + made.min(&(room / 2 / among)))
@@ -158,7 +158,7 @@ impl FlowEventConsumer {
             .map(|(recent_flows, now)| now.max(*recent_flows))
             .collect();
         for (cpu, (acknowledged, more)) in
-            (0..).zip(self.acknowledged_flows.iter().zip(per_cpu_capacity_shares(room, &recent_flows)))
+            (0..).zip(self.acknowledged_flows.iter().zip(split_flow_capacity_among_cpus(room, &recent_flows)))
         {
             self.maps.reserve_flow_entries_for_cpu(cpu, *acknowledged, more);
         }
@@ -211,8 +211,9 @@ mod tests {
     /// Reserving half of the flow table for it would starve the other CPUs.
     #[test]
     fn cpu_that_creates_few_flows_gets_a_small_share_of_the_flow_table() {
-        let shares =
-            |recent_flows: &[u64]| super::per_cpu_capacity_shares(8000, recent_flows).collect::<Vec<_>>();
+        let shares = |recent_flows: &[u64]| {
+            super::split_flow_capacity_among_cpus(8000, recent_flows).collect::<Vec<_>>()
+        };
         assert_eq!(shares(&[0, 3, 0, 0]), [1000, 1003, 1000, 1000]);
         assert_eq!(shares(&[0, 30_000, 0, 0]), [1000, 5000, 1000, 1000]);
         assert_eq!(shares(&[0, 30_000, 30_000, 1]), [1000, 2333, 2333, 1001]);

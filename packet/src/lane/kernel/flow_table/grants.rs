@@ -14,15 +14,16 @@ use crate::lane::kernel::abi::{Grant, MAX_RESERVED_CELLS_PER_CPU, Tally};
 impl FlowTable {
     /// Returns the number of flow records that are reserved for the eBPF program but not used yet,
     /// summed over all CPUs.
-    pub(crate) fn unused_cpu_reserved_entries(&self) -> u32 {
+    pub(crate) fn count_unused_reserved_flow_records(&self) -> u32 {
         let unused_granted_cells = (0..self.cpu_entry_reservations.len()).map(|cpu| {
-            let given = self.cpu_reserved_entry_counter(cpu).map_or(0, |given| given.load(Ordering::Relaxed));
+            let given =
+                self.reserved_flow_counter_for_cpu(cpu).map_or(0, |given| given.load(Ordering::Relaxed));
             given.saturating_sub(self.flow_entries_used_by_cpu(cpu)) as u32
         });
         unused_granted_cells.sum()
     }
 
-    fn cpu_reserved_entry_counter(&self, cpu: u32) -> Option<&AtomicU64> {
+    fn reserved_flow_counter_for_cpu(&self, cpu: u32) -> Option<&AtomicU64> {
         self.cpu_entry_reservations.word_at(cpu, offset_of!(Grant, given))
     }
 
@@ -54,13 +55,13 @@ impl FlowTable {
         // insertion among the allocated records.
         let taken = self.flow_entries_used_by_cpu(cpu);
         let abandoned_cells = self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, abandoned_cells));
-        let examined = seen.examined_flow_entries.swap(taken, Ordering::Relaxed);
+        let examined = seen.flow_records_checked_for_reclaim.swap(taken, Ordering::Relaxed);
         if abandoned_cells != seen.abandoned_flow_entries.load(Ordering::Relaxed) {
             let mut inner = self.lock_state();
             for n in examined..taken {
-                let (Some(word), shift) = self.reserved_entry_word_and_shift(cpu, n) else { continue };
+                let (Some(word), shift) = self.locate_reservation_ring_element(cpu, n) else { continue };
                 let cell = (word.load(Ordering::Relaxed) >> shift) as u32;
-                if inner.reclaim_if_abandoned(cell) {
+                if inner.reclaim_record_of_failed_insert(cell) {
                     seen.abandoned_flow_entries.fetch_add(1, Ordering::Relaxed);
                 }
             }
@@ -73,7 +74,7 @@ impl FlowTable {
     /// The call also reserves records for the new flows, if enough are free.
     pub(crate) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
         let Some(seen) = self.cpu_reservation_accounting.get(cpu as usize) else { return };
-        let Some(given) = self.cpu_reserved_entry_counter(cpu) else { return };
+        let Some(given) = self.reserved_flow_counter_for_cpu(cpu) else { return };
         let Some(allowed) = self.cpu_entry_reservations.word_at(cpu, offset_of!(Grant, most)) else { return };
         seen.acknowledged_flows.store(acknowledged, Ordering::Relaxed);
         let taken = self.reclaim_abandoned_flow_entries(cpu, seen);
@@ -93,10 +94,10 @@ impl FlowTable {
             };
             let limit = inner.capacity + extra_cells;
             while at < to
-                && inner.allocated_cell_count() < limit
-                && let Some(cell) = inner.allocate_cell()
+                && inner.allocated_flow_record_count() < limit
+                && let Some(cell) = inner.allocate_flow_record()
             {
-                if let (Some(word), shift) = self.reserved_entry_word_and_shift(cpu, at) {
+                if let (Some(word), shift) = self.locate_reservation_ring_element(cpu, at) {
                     let others = word.load(Ordering::Relaxed) & !(u64::from(u32::MAX) << shift);
                     word.store(others | u64::from(cell) << shift, Ordering::Relaxed);
                 }
@@ -110,20 +111,20 @@ impl FlowTable {
     /// Returns whether the eBPF program may be writing a new flow into this record right now. That
     /// is possible if the record is the next one that some CPU will use. A lookup can find such a
     /// record before the insertion has succeeded or failed.
-    pub(crate) fn is_ebpf_inserting_into_entry(&self, number: u32) -> bool {
+    pub(crate) fn is_ebpf_insert_in_progress(&self, number: u32) -> bool {
         (0..self.cpu_entry_reservations.len()).any(|cpu| {
             let (taken, given) = (
                 self.flow_entries_used_by_cpu(cpu),
-                self.cpu_reserved_entry_counter(cpu).map_or(0, |given| given.load(Ordering::Acquire)),
+                self.reserved_flow_counter_for_cpu(cpu).map_or(0, |given| given.load(Ordering::Acquire)),
             );
-            let (word, shift) = self.reserved_entry_word_and_shift(cpu, taken);
+            let (word, shift) = self.locate_reservation_ring_element(cpu, taken);
             taken < given && word.is_some_and(|word| (word.load(Ordering::Relaxed) >> shift) as u32 == number)
         })
     }
 
     /// Locates the n-th element in a CPU's ring of reserved flow records. Returns the 64-bit word
     /// that contains the element, and its bit offset in that word.
-    pub(crate) fn reserved_entry_word_and_shift(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
+    pub(crate) fn locate_reservation_ring_element(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
         let place = offset_of!(Grant, cells) + 4 * (n % MAX_RESERVED_CELLS_PER_CPU as u64) as usize;
         (self.cpu_entry_reservations.word_at(cpu, place), place % 8 * 8)
     }
@@ -147,10 +148,10 @@ mod tests {
         let table = kernel.maps().flow_table();
         table.reserve_flow_entries_for_cpu(0, 0, 10);
         let (used, unused_granted_cells) =
-            (table.flow_count(&table.lock_state()), table.unused_cpu_reserved_entries());
+            (table.flow_count(&table.lock_state()), table.count_unused_reserved_flow_records());
         let cell = |n| {
             table
-                .reserved_entry_word_and_shift(0, n)
+                .locate_reservation_ring_element(0, n)
                 .0
                 .map_or(0, |word| word.load(Ordering::SeqCst) >> (32 * (n % 2)))
         };
@@ -165,7 +166,7 @@ mod tests {
         table.reserve_flow_entries_for_cpu(0, 1, 9);
         assert!(table.lock_state().deferred_free_list.contains(abandoned_cells));
         assert_eq!(
-            (table.flow_count(&table.lock_state()), table.unused_cpu_reserved_entries()),
+            (table.flow_count(&table.lock_state()), table.count_unused_reserved_flow_records()),
             (used + 1, unused_granted_cells - 1)
         );
         table.reserve_flow_entries_for_cpu(0, 1, 9);

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::background::{join_background_thread, spawn_background_thread};
-use super::growth_stage::{GrowthAllocation, GrowthStage, GrowthStatus};
+use super::growth_stage::{FlowTableResizeMemory, GrowthStage, GrowthStatus};
 use super::index::FlowIndex;
 use super::table::{FlowTable, FlowTableState, table_full_error};
 use crate::lane::kernel::abi::MAX_RESERVED_CELLS_PER_CPU;
@@ -62,7 +62,8 @@ impl FlowTable {
             return false;
         }
         let left = inner.capacity.saturating_sub(self.flow_count(inner));
-        let cells = inner.cell_count() - inner.first_unused_flow_entry + inner.free_cells.len() as u32;
+        let cells =
+            inner.cell_count() - inner.first_unused_flow_entry + inner.free_flow_record_indexes.len() as u32;
         left < (inner.capacity / 4).max(MIN_FREE_CAPACITY.min(inner.capacity / 2))
             || cells < MIN_FREE_CAPACITY.min(inner.capacity / 2)
     }
@@ -79,13 +80,17 @@ impl FlowTable {
         let (present, entry) = (inner.flow_pool_blocks.len() as u32, inner.active_index_map_key ^ 1);
         let outer = Arc::clone(&self.bpf_maps_of_maps);
         inner.growth_stage = GrowthStage::Allocating(spawn_background_thread(move || {
-            GrowthAllocation::new(&outer, entry, present, capacity)
+            FlowTableResizeMemory::new(&outer, entry, present, capacity)
         })?);
         Ok(())
     }
 
-    fn install_larger_index(&self, inner: &mut FlowTableState, larger: GrowthAllocation) -> io::Result<()> {
-        let GrowthAllocation { flow_index: index, flow_pool_blocks: blocks, capacity } = larger;
+    fn install_larger_index(
+        &self,
+        inner: &mut FlowTableState,
+        larger: FlowTableResizeMemory,
+    ) -> io::Result<()> {
+        let FlowTableResizeMemory { flow_index: index, flow_pool_blocks: blocks, capacity } = larger;
         inner.flow_pool_blocks.extend(blocks);
         self.publish_larger_index(inner, index, capacity, false)
     }

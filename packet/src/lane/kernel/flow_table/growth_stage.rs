@@ -4,7 +4,7 @@ use std::io;
 use std::thread::JoinHandle;
 
 use super::index::FlowIndex;
-use super::pool::{FlowPoolBlock, FlowTableMapsOfMaps, pool_blocks_for_flow_count};
+use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps, pool_blocks_for_flow_count};
 use crate::lane::kernel::sys::insert_inner_map;
 
 /// The progress of the flow table's growth.
@@ -21,7 +21,7 @@ pub enum GrowthStatus {
 #[derive(Debug)]
 pub(crate) enum GrowthStage {
     Idle,
-    Allocating(JoinHandle<io::Result<GrowthAllocation>>),
+    Allocating(JoinHandle<io::Result<FlowTableResizeMemory>>),
     /// Waiting until every running instance of the eBPF program searches the new, larger hash
     /// table. If `inserts_into_new_index` is set, they must also insert new flows there.
     PublishingNewIndex {
@@ -46,22 +46,22 @@ pub(crate) enum GrowthStage {
 
 /// The memory for a larger flow table: a new hash table, and additional blocks of flow records.
 #[derive(Debug)]
-pub(crate) struct GrowthAllocation {
+pub(crate) struct FlowTableResizeMemory {
     pub(crate) flow_index: FlowIndex,
     pub(crate) flow_pool_blocks: Vec<FlowPoolBlock>,
     pub(crate) capacity: u32,
 }
 
-impl GrowthAllocation {
+impl FlowTableResizeMemory {
     /// Allocates the memory to grow the flow table to `capacity` flows. The new hash table is
     /// stored at key `entry` of the BPF map `names`. `present` is the number of blocks of flow
     /// records that already exist.
     pub(crate) fn new(
-        outer: &FlowTableMapsOfMaps,
+        outer: &FlowTableOuterBpfMaps,
         entry: u32,
         present: u32,
         capacity: u32,
-    ) -> io::Result<GrowthAllocation> {
+    ) -> io::Result<FlowTableResizeMemory> {
         let index = FlowIndex::new(capacity)?;
         let blocks = FlowPoolBlock::add_to_pool(
             outer,
@@ -69,6 +69,6 @@ impl GrowthAllocation {
             pool_blocks_for_flow_count(capacity).saturating_sub(present),
         )?;
         insert_inner_map(&outer.flow_indexes_map_fd, entry, &index.map_fd)?;
-        Ok(GrowthAllocation { flow_index: index, flow_pool_blocks: blocks, capacity })
+        Ok(FlowTableResizeMemory { flow_index: index, flow_pool_blocks: blocks, capacity })
     }
 }

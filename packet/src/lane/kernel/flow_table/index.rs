@@ -31,7 +31,7 @@ impl FlowIndex {
 
     /// Returns a second handle to the same flow hash table.
     #[cfg(test)]
-    pub(crate) fn duplicate_handle(other: &FlowIndex) -> FlowIndex {
+    pub(crate) fn clone_hash_table_handle(other: &FlowIndex) -> FlowIndex {
         let map = other.map_fd.try_clone().unwrap();
         FlowIndex {
             buckets: MappedArray::new(map.as_fd(), other.buckets.len()).unwrap(),

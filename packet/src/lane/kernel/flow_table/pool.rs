@@ -21,7 +21,7 @@ pub(crate) fn pool_blocks_for_flow_count(flows: u32) -> u32 {
 /// The maps of maps through which the eBPF program finds the flow table's memory blocks and
 /// indexes.
 #[derive(Debug)]
-pub(crate) struct FlowTableMapsOfMaps {
+pub(crate) struct FlowTableOuterBpfMaps {
     pub(crate) pool_blocks: OwnedFd,
     pub(crate) flow_indexes_map_fd: OwnedFd,
 }
@@ -51,7 +51,7 @@ impl FlowPoolBlock {
     /// Allocates `more` memory blocks for flow records, and appends them to the `present` blocks in
     /// the map of maps.
     pub(crate) fn add_to_pool(
-        outer: &FlowTableMapsOfMaps,
+        outer: &FlowTableOuterBpfMaps,
         present: u32,
         more: u32,
     ) -> io::Result<Vec<FlowPoolBlock>> {

@@ -34,9 +34,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::cache_size::FlowCacheSize;
 use super::deferred_free::DeferredFreeList;
-use super::growth_stage::{GrowthAllocation, GrowthStage};
+use super::growth_stage::{FlowTableResizeMemory, GrowthStage};
 use super::index::{FlowIndex, encode_hash_and_flow_entry};
-use super::pool::{FlowPoolBlock, FlowTableMapsOfMaps, pool_blocks_for_flow_count};
+use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps, pool_blocks_for_flow_count};
 use crate::flow::BackendKey;
 use crate::lane::kernel::abi::{
     self, ABANDONED_CELL, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowCell, FlowKey, Grant, Line,
@@ -55,7 +55,7 @@ const _: () = assert!(offset_of!(FlowCell, backend) == 8 && offset_of!(FlowCell,
 /// The flow table. A mutex serialises the user-space writers.
 #[derive(Debug)]
 pub(crate) struct FlowTable {
-    pub(crate) bpf_maps_of_maps: Arc<FlowTableMapsOfMaps>,
+    pub(crate) bpf_maps_of_maps: Arc<FlowTableOuterBpfMaps>,
     inner: Mutex<FlowTableState>,
     pub(crate) config: Arc<MappedArray<Config>>,
     pub(crate) cpu_counters: Arc<MappedArray<Tally>>,
@@ -80,17 +80,17 @@ pub(crate) struct FlowTableState {
     /// The earliest time at which growth is retried after a failure.
     pub(crate) retry_growth_at: BootTime,
     /// A larger flow hash table that was allocated in advance for the next resize.
-    pub(crate) preallocated_index: Option<GrowthAllocation>,
+    pub(crate) preallocated_index: Option<FlowTableResizeMemory>,
     /// The index of the first flow record that has never been used.
     pub(crate) first_unused_flow_entry: u32,
-    pub(crate) free_cells: Vec<u32>,
+    pub(crate) free_flow_record_indexes: Vec<u32>,
     pub(crate) deferred_free_list: DeferredFreeList,
     pub(crate) flow_cache_size: FlowCacheSize,
     pub(crate) hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
 }
 
 impl FlowTableState {
-    fn read_cell(&self, number: u32) -> Option<FlowCell> {
+    fn read_flow_record(&self, number: u32) -> Option<FlowCell> {
         self.flow_pool_blocks.get((number / FLOWS_PER_BLOCK) as usize)?.cells.read(number % FLOWS_PER_BLOCK)
     }
 
@@ -101,7 +101,7 @@ impl FlowTableState {
 
     /// Returns the hash table into which new flows are inserted. During a resize, also returns the
     /// other hash table, which lookups must search too.
-    fn insert_and_secondary_index(&self) -> (&FlowIndex, Option<&FlowIndex>) {
+    fn primary_and_secondary_hash_tables(&self) -> (&FlowIndex, Option<&FlowIndex>) {
         match &self.growth_stage {
             GrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index: false, .. } => {
                 (&self.index, Some(next))
@@ -115,11 +115,11 @@ impl FlowTableState {
     /// Returns the index of a flow record that has this hash and satisfies the predicate `is`. The
     /// record `except` is skipped.
     fn find(&self, hash: u32, except: Option<u32>, is: impl Fn(&FlowCell) -> bool) -> Option<u32> {
-        let (index, other) = self.insert_and_secondary_index();
+        let (index, other) = self.primary_and_secondary_hash_tables();
         let mut cells = index
             .flow_entries_with_hash(hash)
             .chain(other.into_iter().flat_map(|index| index.flow_entries_with_hash(hash)));
-        cells.find(|cell| Some(*cell) != except && self.read_cell(*cell).is_some_and(|flow| is(&flow)))
+        cells.find(|cell| Some(*cell) != except && self.read_flow_record(*cell).is_some_and(|flow| is(&flow)))
     }
 
     fn find_by_client_tuple(&self, hash: u32, key: &FlowKey, except: Option<u32>) -> Option<u32> {
@@ -139,9 +139,9 @@ impl FlowTableState {
     }
 
     /// Allocates a free flow record and returns its index.
-    pub(crate) fn allocate_cell(&mut self) -> Option<u32> {
-        self.deferred_free_list.reclaim(&mut self.free_cells);
-        self.free_cells.pop().or_else(|| {
+    pub(crate) fn allocate_flow_record(&mut self) -> Option<u32> {
+        self.deferred_free_list.reclaim(&mut self.free_flow_record_indexes);
+        self.free_flow_record_indexes.pop().or_else(|| {
             let fresh =
                 (self.first_unused_flow_entry < self.cell_count()).then_some(self.first_unused_flow_entry)?;
             self.first_unused_flow_entry += 1;
@@ -154,15 +154,17 @@ impl FlowTableState {
     }
 
     /// Returns the number of flow records that are in use or reserved for a CPU.
-    pub(crate) fn allocated_cell_count(&self) -> u32 {
-        self.first_unused_flow_entry - self.free_cells.len() as u32 - self.deferred_free_list.len() as u32
+    pub(crate) fn allocated_flow_record_count(&self) -> u32 {
+        self.first_unused_flow_entry
+            - self.free_flow_record_indexes.len() as u32
+            - self.deferred_free_list.len() as u32
     }
 
     /// Removes a flow from the hash table and from the flow cache, and queues its record for
     /// freeing.
     fn remove(&mut self, number: u32) {
-        let Some(flow) = self.read_cell(number) else { return };
-        let (index, other) = self.insert_and_secondary_index();
+        let Some(flow) = self.read_flow_record(number) else { return };
+        let (index, other) = self.primary_and_secondary_hash_tables();
         for index in std::iter::once(index).chain(other) {
             if flow.service != NOBODY {
                 index.remove_slot(encode_hash_and_flow_entry(flow.client_hash, number));
@@ -177,7 +179,7 @@ impl FlowTableState {
 
     /// Queues a flow record for freeing if the eBPF program took it but failed to insert the flow.
     /// Returns whether the record was queued.
-    pub(crate) fn reclaim_if_abandoned(&mut self, number: u32) -> bool {
+    pub(crate) fn reclaim_record_of_failed_insert(&mut self, number: u32) -> bool {
         let state = self
             .flow_entry_atomic_words(number)
             .get(FLOW_ENTRY_STATE_WORD_INDEX)
@@ -229,13 +231,13 @@ impl FlowTable {
     ) -> io::Result<FlowTable> {
         let most = sizes.max_flows.max(1);
         let capacity = sizes.initial_flows.clamp(1, most);
-        let outer = FlowTableMapsOfMaps { pool_blocks: pool, flow_indexes_map_fd: names };
+        let outer = FlowTableOuterBpfMaps { pool_blocks: pool, flow_indexes_map_fd: names };
         let blocks = FlowPoolBlock::add_to_pool(&outer, 0, pool_blocks_for_flow_count(capacity))?;
         let index = FlowIndex::new(capacity)?;
         insert_inner_map(&outer.flow_indexes_map_fd, 0, &index.map_fd)?;
         let spare = sizes.preallocated_flows.min(most);
         let spare = (spare > capacity)
-            .then(|| GrowthAllocation::new(&outer, 1, blocks.len() as u32, spare))
+            .then(|| FlowTableResizeMemory::new(&outer, 1, blocks.len() as u32, spare))
             .transpose()?;
         // Each table gets its own random hash keys.
         let secrets = std::array::from_fn(|_| RandomState::new().hash_one(BootTime::now().0));
@@ -256,7 +258,7 @@ impl FlowTable {
                 retry_growth_at: BootTime(0),
                 preallocated_index: spare,
                 first_unused_flow_entry: 0,
-                free_cells: Vec::new(),
+                free_flow_record_indexes: Vec::new(),
                 deferred_free_list: deferred,
                 flow_cache_size: FlowCacheSize::default(),
                 hash_secrets: secrets,
@@ -328,7 +330,7 @@ impl FlowTable {
     /// Returns the number of flows in the table, including placeholders that only reserve a SNAT
     /// address and port.
     pub(crate) fn flow_count(&self, inner: &FlowTableState) -> u32 {
-        inner.allocated_cell_count().saturating_sub(self.unused_cpu_reserved_entries())
+        inner.allocated_flow_record_count().saturating_sub(self.count_unused_reserved_flow_records())
     }
 
     /// Inserts or updates a flow, together with its reply tuple if it has one. The hashes in `flow`
@@ -350,7 +352,7 @@ impl FlowTable {
             let is = |f: &FlowCell| {
                 (f.backend, f.flags & abi::FLOW_BOUND, f.snat, f.snat_port, f.reply_hash, f.protocol)
             };
-            if inner.read_cell(number).is_some_and(|there| is(&there) == is(&flow)) {
+            if inner.read_flow_record(number).is_some_and(|there| is(&there) == is(&flow)) {
                 let from = flow_entry_to_words(&flow);
                 for (word, new) in inner
                     .flow_entry_atomic_words(number)
@@ -369,8 +371,8 @@ impl FlowTable {
         let taken = reply.and_then(|(tuple, hash)| {
             self.find_after_concurrent_insert(|| inner.find_by_reply_tuple(hash, tuple, None))
         });
-        let reserved =
-            taken.filter(|number| inner.read_cell(*number).is_some_and(|there| there.service == NOBODY));
+        let reserved = taken
+            .filter(|number| inner.read_flow_record(*number).is_some_and(|there| there.service == NOBODY));
         let number = match reserved {
             Some(number) => number,
             None => {
@@ -436,7 +438,7 @@ impl FlowTable {
             let number = find()?;
             // Repeat the lookup, because the eBPF program may have given up inserting this flow
             // since the first lookup.
-            if !self.is_ebpf_inserting_into_entry(number) && find() == Some(number) {
+            if !self.is_ebpf_insert_in_progress(number) && find() == Some(number) {
                 return Some(number);
             }
             std::thread::yield_now();
@@ -449,7 +451,7 @@ impl FlowTable {
             let extra_cells =
                 if inner.capacity == self.max_capacity { self.unacknowledged_flow_count() } else { 0 };
             if self.flow_count(inner) < inner.capacity + extra_cells
-                && let Some(cell) = inner.allocate_cell()
+                && let Some(cell) = inner.allocate_flow_record()
             {
                 return Ok(cell);
             }
@@ -463,7 +465,11 @@ impl FlowTable {
     /// Inserts one of a flow's tuples into the hash table, and grows the table if all candidate
     /// buckets are full. If that fails, the whole flow is removed.
     fn insert_tuple(&self, inner: &mut FlowTableState, hash: u32, number: u32) -> io::Result<()> {
-        while !inner.insert_and_secondary_index().0.insert_slot(encode_hash_and_flow_entry(hash, number)) {
+        while !inner
+            .primary_and_secondary_hash_tables()
+            .0
+            .insert_slot(encode_hash_and_flow_entry(hash, number))
+        {
             let grown = if inner.capacity < self.max_capacity {
                 self.grow_blocking(inner)
             } else {
@@ -481,7 +487,7 @@ impl FlowTable {
         let inner = self.lock_state();
         inner
             .find_by_client_tuple(self.client_tuple_hash(key), key, None)
-            .and_then(|number| inner.read_cell(number))
+            .and_then(|number| inner.read_flow_record(number))
     }
 
     /// Returns the flow that has this reply tuple, or the placeholder record that reserves the
@@ -490,7 +496,7 @@ impl FlowTable {
         let inner = self.lock_state();
         inner
             .find_by_reply_tuple(self.reply_tuple_hash(tuple), tuple, None)
-            .and_then(|number| inner.read_cell(number))
+            .and_then(|number| inner.read_flow_record(number))
     }
 
     /// Removes the flows with these tuples. Returns whether there were any.
@@ -520,7 +526,7 @@ impl FlowTable {
         let inner = self.lock_state();
         let (mut clients, mut replies) = (0, 0);
         for slot in inner.used_index_slots() {
-            let Some(flow) = inner.read_cell(slot as u32 - 1) else { continue };
+            let Some(flow) = inner.read_flow_record(slot as u32 - 1) else { continue };
             let of_client = flow.service != NOBODY && (slot >> 32) as u32 == flow.client_hash;
             *(if of_client { &mut clients } else { &mut replies }) += 1;
         }
@@ -538,8 +544,8 @@ impl FlowTable {
             inner.index.buckets.write(line, &Line::zeroed());
         }
         inner.clear_flow_cache();
-        inner.free_cells.extend(cells);
-        let FlowTableState { free_cells: free, deferred_free_list: deferred, .. } = &mut *inner;
+        inner.free_flow_record_indexes.extend(cells);
+        let FlowTableState { free_flow_record_indexes: free, deferred_free_list: deferred, .. } = &mut *inner;
         free.extend(deferred.take_all());
         Ok(())
     }
@@ -549,7 +555,7 @@ impl FlowTableState {
     /// Returns the occupied elements of the flow hash table. During a resize, it merges those of
     /// the old and the new table without duplicates.
     fn used_index_slots(&self) -> HashSet<u64> {
-        let (index, other) = self.insert_and_secondary_index();
+        let (index, other) = self.primary_and_secondary_hash_tables();
         let indices = std::iter::once(index).chain(other);
         let lines =
             indices.flat_map(|index| (0..index.buckets.len()).flat_map(|line| index.bucket_slots(line)));
@@ -587,7 +593,7 @@ pub(crate) struct CpuFlowReservationAccounting {
     pub(crate) acknowledged_flows: AtomicU64,
     /// The number of this CPU's flow records that user space has checked for failed insertions.
     /// `abandoned_flow_entries` is the number of failed insertions that it found.
-    pub(crate) examined_flow_entries: AtomicU64,
+    pub(crate) flow_records_checked_for_reclaim: AtomicU64,
     pub(crate) abandoned_flow_entries: AtomicU64,
 }
 
@@ -649,7 +655,7 @@ mod tests {
             }
             while table.lock_state().deferred_free_list.len() > usize::from(FLOWS_PER_ROUND) {
                 assert!(Instant::now() < end, "removed cells were not freed in time");
-                let FlowTableState { free_cells: free, deferred_free_list: deferred, .. } =
+                let FlowTableState { free_flow_record_indexes: free, deferred_free_list: deferred, .. } =
                     &mut *table.lock_state();
                 deferred.reclaim(free);
                 std::thread::yield_now();
@@ -688,7 +694,7 @@ mod tests {
         table.reserve_flow_entries_for_cpu(0, 0, 1);
         // Simulate the eBPF program after it has inserted the reply tuple and before it has
         // reported the flow.
-        let number = table.reserved_entry_word_and_shift(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
+        let number = table.locate_reservation_ring_element(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
         let half = || {
             let inner = table.lock_state();
             inner.write_cell(
@@ -714,7 +720,7 @@ mod tests {
             // Access the hash table through a second handle, because the waiting thread holds the
             // flow table's mutex.
             let (index, done) =
-                (FlowIndex::duplicate_handle(&table.lock_state().index), AtomicBool::new(false));
+                (FlowIndex::clone_hash_table_handle(&table.lock_state().index), AtomicBool::new(false));
             std::thread::scope(|scope| {
                 let remover = scope.spawn(|| {
                     let removed = table.remove(None, Some(&tuple));

@@ -143,7 +143,7 @@ impl<T: Plain> Arena<T> {
         let used = self.cell_count() - self.free_list.free_cell_count();
         let enough = used.saturating_mul(3).div_ceil(self.cells_per_block) + 1;
         while self.blocks.len() as u32 > enough
-            && self.free_list.free_cells_before(self.cell_count()) >= self.cells_per_block
+            && self.free_list.free_elements_at_end(self.cell_count()) >= self.cells_per_block
         {
             // Failing to remove the memory block is harmless, except that its memory stays
             // allocated.
@@ -219,7 +219,7 @@ impl FreeList {
 
     /// Returns the length of the last free range if that range ends at index `end`, and 0
     /// otherwise.
-    fn free_cells_before(&self, end: u32) -> u32 {
+    fn free_elements_at_end(&self, end: u32) -> u32 {
         self.0.last_key_value().filter(|(at, len)| *at + *len == end).map_or(0, |(_, len)| *len)
     }
 
@@ -266,9 +266,9 @@ mod tests {
             for (at, len) in taken {
                 free.release(at, len);
             }
-            prop_assert_eq!(free.free_cells_before(TOTAL_CELLS), TOTAL_CELLS);
+            prop_assert_eq!(free.free_elements_at_end(TOTAL_CELLS), TOTAL_CELLS);
             free.truncate(TOTAL_CELLS / 2);
-            prop_assert_eq!((free.free_cells_before(TOTAL_CELLS / 2), free.free_cells_before(TOTAL_CELLS)), (TOTAL_CELLS / 2, 0));
+            prop_assert_eq!((free.free_elements_at_end(TOTAL_CELLS / 2), free.free_elements_at_end(TOTAL_CELLS)), (TOTAL_CELLS / 2, 0));
         }
     }
 }

@@ -33,14 +33,14 @@ use crate::maglev::Maglev;
 use crate::neighbour::{NextHop, NextHopLookup};
 use crate::plan::{DeadBackendPolicy, Encapsulation, Mode, Protocol, Scheduler};
 use crate::port_ranges::PortRange;
-use crate::tables::{ForwardingTables, MaglevWithMembers, Service};
+use crate::tables::{ForwardingTables, MaglevTableWithBackends, Service};
 
 /// The data needed to write a forwarding plan into the BPF maps. It holds the engine's active
 /// lookup tables, and the array index of each service and backend.
 #[derive(Clone, Debug)]
 pub struct PlanSnapshot {
     forwarding_tables: Arc<ForwardingTables>,
-    service_and_backend_state_indexes: Vec<(u32, Box<[u32]>)>,
+    service_and_backend_map_indexes: Vec<(u32, Box<[u32]>)>,
     owned_addresses: Vec<OwnedAddress>,
     networks: InterfaceNetworks,
 }
@@ -57,7 +57,7 @@ impl PlanSnapshot {
         });
         let services = numbers.collect();
         PlanSnapshot {
-            service_and_backend_state_indexes: services,
+            service_and_backend_map_indexes: services,
             owned_addresses: engine.owned_addresses(),
             networks: engine.networks(),
             forwarding_tables: tables,
@@ -66,7 +66,7 @@ impl PlanSnapshot {
 
     /// Returns every backend together with its number.
     pub fn backends(&self) -> impl Iterator<Item = (u32, BackendDestination)> + '_ {
-        self.forwarding_tables.services().iter().zip(&self.service_and_backend_state_indexes).flat_map(
+        self.forwarding_tables.services().iter().zip(&self.service_and_backend_map_indexes).flat_map(
             |(service, (_, numbers))| {
                 let encapsulation = service.mode.encapsulation();
                 let to = move |address| BackendDestination { address, encapsulation };
@@ -77,7 +77,7 @@ impl PlanSnapshot {
 
     /// Converts the lookup result for a backend to the eBPF program's next hop. Also returns the
     /// outer source address if the backend's packets are encapsulated.
-    pub(crate) fn backend_hop(
+    pub(crate) fn backend_ebpf_next_hop(
         &self,
         maps: &BpfMaps,
         to: BackendDestination,
@@ -131,7 +131,9 @@ impl PlanSnapshot {
                 return known as u32;
             }
             let list = place.map_or(snat.into(), |p| {
-                self.networks.snat_addresses(&self.forwarding_tables, service, p).by_snat_list_position
+                self.networks
+                    .snat_addresses(&self.forwarding_tables, service, p)
+                    .reachable_addresses_in_config_order
             });
             lists.push((place, list));
             lists.len() as u32 - 1
@@ -183,8 +185,8 @@ pub struct PlanWriter {
 /// from.
 #[derive(Clone, Debug)]
 struct InstalledTables {
-    current_maglev_table: Arc<MaglevWithMembers>,
-    base_maglev_table: Option<Arc<MaglevWithMembers>>,
+    current_maglev_table: Arc<MaglevTableWithBackends>,
+    base_maglev_table: Option<Arc<MaglevTableWithBackends>>,
     /// For each backend, its number and whether it accepts new flows.
     backends: Box<[(u32, bool)]>,
     current_maglev_arena_range: ArenaRange,
@@ -208,7 +210,7 @@ impl InstalledTables {
             && self.snat_pool == *sources
     }
 
-    fn cell_ranges(&self) -> impl Iterator<Item = ArenaRange> {
+    fn allocated_arena_ranges(&self) -> impl Iterator<Item = ArenaRange> {
         [Some(self.current_maglev_arena_range), self.base_maglev_arena_range, self.snat_pool_range]
             .into_iter()
             .flatten()
@@ -259,9 +261,10 @@ impl PlanWriter {
                 // The installation failed before the eBPF program could use the new tables, so free
                 // them without waiting for an RCU grace period.
                 let kept: HashSet<u32> =
-                    occupied_cell_ranges(&self.installed_tables).map(|run| run.start).collect();
-                self.maglev_arena
-                    .free_ranges(occupied_cell_ranges(&filled).filter(|run| !kept.contains(&run.start)));
+                    occupied_maglev_arena_ranges(&self.installed_tables).map(|run| run.start).collect();
+                self.maglev_arena.free_ranges(
+                    occupied_maglev_arena_ranges(&filled).filter(|run| !kept.contains(&run.start)),
+                );
                 return Err(e);
             }
         };
@@ -295,8 +298,10 @@ impl PlanWriter {
             (new_plan.service_state_indexes, new_plan.backend_state_indexes);
         self.service_tags.retain(|service| self.service_state_indexes.contains(&service));
         self.vip_table_arena.free_ranges(old.0);
-        let kept: HashSet<u32> = occupied_cell_ranges(&self.installed_tables).map(|run| run.start).collect();
-        self.maglev_arena.free_ranges(occupied_cell_ranges(&old.1).filter(|run| !kept.contains(&run.start)));
+        let kept: HashSet<u32> =
+            occupied_maglev_arena_ranges(&self.installed_tables).map(|run| run.start).collect();
+        self.maglev_arena
+            .free_ranges(occupied_maglev_arena_ranges(&old.1).filter(|run| !kept.contains(&run.start)));
         Ok(installed)
     }
 
@@ -307,7 +312,7 @@ impl PlanWriter {
         snapshot: &PlanSnapshot,
         hops: &dyn NextHopLookup,
         filled: &mut HashMap<u32, InstalledTables>,
-    ) -> Result<(InstallReport, PlanContents), EbpfError> {
+    ) -> Result<(InstallReport, PlanMapAllocations), EbpfError> {
         let numbers = snapshot.backends().map(|(number, _)| number);
         self.maps
             .allocate_flow_estimate(numbers.filter(|number| *number < abi::BACKENDS).max().unwrap_or(0))
@@ -317,8 +322,7 @@ impl PlanWriter {
         let (mut services, mut backends) = (HashSet::new(), HashSet::new());
         let mut entries: Vec<(VipKey, VipEntry)> = Vec::new();
 
-        let all =
-            snapshot.forwarding_tables.services().iter().zip(&snapshot.service_and_backend_state_indexes);
+        let all = snapshot.forwarding_tables.services().iter().zip(&snapshot.service_and_backend_map_indexes);
         for (index, (service, (number, numbers))) in (0..).zip(all) {
             let number = *number;
             let fits = number < abi::SERVICE_ARRAY_LEN && numbers.iter().all(|&n| n < abi::BACKENDS);
@@ -350,8 +354,11 @@ impl PlanWriter {
                         address: backend.address,
                         encapsulation: service.mode.encapsulation(),
                     };
-                    let (hop, source) =
-                        snapshot.backend_hop(&self.maps, to, hops.look_up_next_hop(backend.address));
+                    let (hop, source) = snapshot.backend_ebpf_next_hop(
+                        &self.maps,
+                        to,
+                        hops.look_up_next_hop(backend.address),
+                    );
                     let cell = BackendCell {
                         hop: hop.word(),
                         address: abi::wide(backend.address),
@@ -370,16 +377,17 @@ impl PlanWriter {
                 }
             }
             installed.services_over_capacity += usize::from(tables.is_none());
-            let record = VipEntry { service_tag, tick, ..service_entry(service, number, tables.as_ref()) };
+            let record =
+                VipEntry { service_tag, tick, ..vip_entry_for_service(service, number, tables.as_ref()) };
             if service.last_port.is_none() {
                 entries.push((service_key(service), record));
             } else {
                 let ranges = snapshot.forwarding_tables.vip_port_ranges(service.vip, service.protocol);
                 let key = VipKey { kind: abi::KEY_KIND_VIP_PORT_RANGE, ..service_key(service) };
-                entries.extend(port_range_entries(ranges, service, index, (key, record)));
+                entries.extend(vip_entries_for_port_ranges(ranges, service, index, (key, record)));
             }
             if service.mode == Mode::NatTransparent {
-                add_reply_entries(
+                add_backend_reply_vip_entries(
                     &snapshot.forwarding_tables,
                     index,
                     (number, &numbers[..]),
@@ -392,7 +400,7 @@ impl PlanWriter {
             }
         }
         for owned in &snapshot.owned_addresses {
-            entries.push(owned_address_entry(&snapshot.forwarding_tables, owned));
+            entries.push(vip_entry_for_group_address(&snapshot.forwarding_tables, owned));
         }
         let through = |v4| {
             let services = snapshot.forwarding_tables.services();
@@ -404,7 +412,7 @@ impl PlanWriter {
         let plan = self.swap_vip_table(entries)?;
         Ok((
             installed,
-            PlanContents {
+            PlanMapAllocations {
                 vip_table: plan,
                 service_state_indexes: services,
                 backend_state_indexes: backends,
@@ -512,7 +520,7 @@ impl PlanWriter {
 }
 
 /// The VIP table, services and backends that a forwarding plan refers to.
-struct PlanContents {
+struct PlanMapAllocations {
     vip_table: ArenaRange,
     service_state_indexes: HashSet<u32>,
     backend_state_indexes: HashSet<u32>,
@@ -520,8 +528,8 @@ struct PlanContents {
 
 /// Returns the ranges of BPF array elements that hold the Maglev tables and SNAT address lists in
 /// `filled`.
-fn occupied_cell_ranges(filled: &HashMap<u32, InstalledTables>) -> impl Iterator<Item = ArenaRange> {
-    filled.values().flat_map(InstalledTables::cell_ranges)
+fn occupied_maglev_arena_ranges(filled: &HashMap<u32, InstalledTables>) -> impl Iterator<Item = ArenaRange> {
+    filled.values().flat_map(InstalledTables::allocated_arena_ranges)
 }
 
 /// Returns whether any flow in slot `i` of the current Maglev table had a different backend in the
@@ -558,7 +566,7 @@ fn service_key(service: &Service) -> VipKey {
 /// Builds the VIP hash table entries for the port ranges of one service or backend, which `what`
 /// identifies. `key` and `entry` are templates. Each result gets the ports of one range and that
 /// range's position in `ranges`.
-fn port_range_entries<T: Copy + PartialEq>(
+fn vip_entries_for_port_ranges<T: Copy + PartialEq>(
     ranges: &[(PortRange, T)],
     service: &Service,
     what: T,
@@ -574,7 +582,7 @@ fn port_range_entries<T: Copy + PartialEq>(
     })
 }
 
-fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables>) -> VipEntry {
+fn vip_entry_for_service(service: &Service, number: u32, tables: Option<&InstalledTables>) -> VipEntry {
     let mut flags = 0;
     let mut set = |flag: u16, on: bool| flags |= if on { flag } else { 0 };
     set(abi::ENTRY_SELECTS_BY_HASH, service.scheduler.is_hash_based());
@@ -641,7 +649,7 @@ fn offloadable_snat_addresses<'a>(tables: &ForwardingTables, service: &'a Servic
 /// Adds VIP table entries so that the eBPF program recognises replies from the backends of a
 /// `nat-transparent` service. `number` is the array index of the service, and `numbers` are the
 /// indexes of its backends.
-fn add_reply_entries(
+fn add_backend_reply_vip_entries(
     tables: &ForwardingTables,
     index: u16,
     (number, numbers): (u32, &[u32]),
@@ -669,12 +677,12 @@ fn add_reply_entries(
         if service.last_port.is_none() {
             // Add the entry only if this address and port still belong to this backend. After a
             // backend is removed, another service may use them.
-            let of = tables.transparent_backend(backend.address, backend.port, service.protocol);
+            let of = tables.find_transparent_nat_backend(backend.address, backend.port, service.protocol);
             entries.extend((of == Some((index, place))).then_some((answer, record)));
         } else {
             let ranges = tables.backend_port_ranges(backend.address, service.protocol);
             let key = VipKey { kind: abi::KEY_KIND_BACKEND_PORT_RANGE, ..answer };
-            entries.extend(port_range_entries(ranges, service, (index, place), (key, record)));
+            entries.extend(vip_entries_for_port_ranges(ranges, service, (index, place), (key, record)));
         }
         // Backends can share an address. A later entry then replaces an earlier one with the same
         // key.
@@ -688,7 +696,7 @@ fn add_reply_entries(
     }
 }
 
-fn owned_address_entry(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipKey, VipEntry) {
+fn vip_entry_for_group_address(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipKey, VipEntry) {
     let mut flags = 0;
     if let Some(o) = tables.address_roles(owned.address) {
         flags |= if o.is_vip { abi::ENTRY_IS_VIP } else { 0 };

@@ -56,11 +56,11 @@ const DRIVERS_WITHOUT_REDIRECT: [&str; 2] = ["ixgbevf", "nfp"];
 const DRIVER_WITH_PER_CPU_QUEUES: &str = "i40e";
 /// Drivers that support XDP only by disabling their offloads, which makes bulk TCP several times
 /// slower.
-const DRIVERS_THAT_LOSE_OFFLOADS: [&str; 3] = ["veth", "virtio_net", "tun"];
+const DRIVERS_WHERE_XDP_DISABLES_OFFLOADS: [&str; 3] = ["veth", "virtio_net", "tun"];
 
 /// Minimal BPF map sizes, used when the eBPF program is loaded only to check that the kernel
 /// accepts it.
-const TEST_LOAD_MAP_CAPACITIES: MapCapacities = MapCapacities {
+const PREFLIGHT_LOAD_MAP_CAPACITIES: MapCapacities = MapCapacities {
     max_flows: 16,
     initial_flows: 16,
     preallocated_flows: 0,
@@ -83,7 +83,7 @@ pub struct DataPathChoice {
     /// Whether the operator configured this data path explicitly instead of `auto`.
     pub is_explicit: bool,
     /// The preferred data path, if this machine cannot run it. `reason` then says why.
-    pub unavailable_preferred_kind: Option<DataPathKind>,
+    pub unavailable_preferred_data_path: Option<DataPathKind>,
 }
 
 impl DataPathChoice {
@@ -93,7 +93,7 @@ impl DataPathChoice {
             kind,
             reason: "configured in the node file".to_owned(),
             is_explicit: true,
-            unavailable_preferred_kind: None,
+            unavailable_preferred_data_path: None,
         }
     }
 
@@ -105,7 +105,7 @@ impl DataPathChoice {
             kind,
             reason,
             is_explicit: false,
-            unavailable_preferred_kind: self.unavailable_preferred_kind.or(Some(self.kind)),
+            unavailable_preferred_data_path: self.unavailable_preferred_data_path.or(Some(self.kind)),
         }
     }
 }
@@ -162,39 +162,43 @@ impl InterfaceXdpSupport {
 
 /// Selects the data path for `lane = "auto"`, based on the capabilities of the machine and its
 /// interfaces.
-pub fn choose_data_path(config: &AfPacketConfig, trial: EbpfTestLoad) -> DataPathChoice {
+pub fn choose_data_path(config: &AfPacketConfig, trial: EbpfPreflightLoadPolicy) -> DataPathChoice {
     let snapshot = netlink::read_snapshot_once().unwrap_or_default();
     let offers: Vec<InterfaceXdpSupport> = config
         .interfaces()
         .map(|name| InterfaceXdpSupport::for_interface(name, snapshot.link(name)))
         .collect();
-    choose_for_interfaces(&offers, |hook| hook_unusable_reason(hook, config, trial))
+    choose_data_path_for_interfaces(&offers, |hook| hook_unusable_reason(hook, config, trial))
 }
 
 /// Returns the data path that the operator configured, or the next best one if this machine cannot
 /// run it.
 pub fn choose_configured_data_path(kind: DataPathKind, config: &AfPacketConfig) -> DataPathChoice {
     first_usable_data_path(DataPathChoice::explicit(kind), |hook| {
-        hook_unusable_reason(hook, config, EbpfTestLoad::Skip)
+        hook_unusable_reason(hook, config, EbpfPreflightLoadPolicy::Skip)
     })
 }
 
 /// Returns the first problem that prevents the use of this hook, if there is one.
-fn hook_unusable_reason(hook: Hook, config: &AfPacketConfig, trial: EbpfTestLoad) -> Option<String> {
+fn hook_unusable_reason(
+    hook: Hook,
+    config: &AfPacketConfig,
+    trial: EbpfPreflightLoadPolicy,
+) -> Option<String> {
     let findings = run_ebpf_preflight_checks(hook, config, trial);
     findings.into_iter().find(|f| f.severity == Severity::Fatal).map(|f| f.message)
 }
 
 /// Selects the best data path for these interfaces. `obstacle_for` returns the problem that
 /// prevents the use of a hook on this machine.
-fn choose_for_interfaces(
+fn choose_data_path_for_interfaces(
     offers: &[InterfaceXdpSupport],
     obstacle_for: impl Fn(Hook) -> Option<String>,
 ) -> DataPathChoice {
     let (hook, reason) = fastest_supported_hook(offers);
     let kind = if hook == Hook::Xdp { DataPathKind::Xdp } else { DataPathKind::Tc };
     first_usable_data_path(
-        DataPathChoice { kind, reason, is_explicit: false, unavailable_preferred_kind: None },
+        DataPathChoice { kind, reason, is_explicit: false, unavailable_preferred_data_path: None },
         obstacle_for,
     )
 }
@@ -220,7 +224,7 @@ fn first_usable_data_path(
 fn fastest_supported_hook(offers: &[InterfaceXdpSupport]) -> (Hook, String) {
     for offer in offers {
         let InterfaceXdpSupport { name, driver, mtu, features, .. } = offer;
-        if DRIVERS_THAT_LOSE_OFFLOADS.contains(&driver.as_str()) {
+        if DRIVERS_WHERE_XDP_DISABLES_OFFLOADS.contains(&driver.as_str()) {
             let reason = format!(
                 "{name} ({driver}) would lose its offloads with XDP, which slows down bulk TCP; tc keeps the \
                  offloads. For traffic that consists only of small datagrams, such as DNS, lane = \"xdp\" is \
@@ -247,7 +251,7 @@ fn fastest_supported_hook(offers: &[InterfaceXdpSupport]) -> (Hook, String) {
 /// Whether a check loads the eBPF program to see if the kernel accepts it. Loading keeps one CPU
 /// busy for about a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EbpfTestLoad {
+pub enum EbpfPreflightLoadPolicy {
     /// Load the eBPF program and discard it.
     Load,
     /// Do not load the eBPF program, because [`crate::lane::start_with_fallback`] is about to do so
@@ -259,7 +263,7 @@ pub enum EbpfTestLoad {
 pub(crate) fn run_preflight_checks(
     hook: Hook,
     config: &AfPacketConfig,
-    trial: EbpfTestLoad,
+    trial: EbpfPreflightLoadPolicy,
 ) -> Vec<PreflightFinding> {
     let mut findings = AfPacketDataPath::run_preflight_checks(config);
     findings.extend(run_ebpf_preflight_checks(hook, config, trial));
@@ -271,7 +275,7 @@ pub(crate) fn run_preflight_checks(
 pub(crate) fn run_ebpf_preflight_checks(
     hook: Hook,
     config: &AfPacketConfig,
-    trial: EbpfTestLoad,
+    trial: EbpfPreflightLoadPolicy,
 ) -> Vec<PreflightFinding> {
     let mut findings = Vec::new();
     let missing: Vec<&str> = [(CAP_BPF, "CAP_BPF"), (CAP_PERFMON, "CAP_PERFMON")]
@@ -306,8 +310,8 @@ pub(crate) fn run_ebpf_preflight_checks(
     {
         findings.push(PreflightFinding::new(Severity::Fatal, None, tun_error_message(&error)));
     }
-    if let EbpfTestLoad::Load = trial {
-        findings.push(match LoadedEbpfProgram::load(hook, TEST_LOAD_MAP_CAPACITIES) {
+    if let EbpfPreflightLoadPolicy::Load = trial {
+        findings.push(match LoadedEbpfProgram::load(hook, PREFLIGHT_LOAD_MAP_CAPACITIES) {
             Ok(program) => PreflightFinding::new(Severity::Note, None, describe_attachment(hook, &program)),
             Err(e) => PreflightFinding::new(Severity::Fatal, None, e.to_string()),
         });
@@ -343,7 +347,7 @@ pub(crate) fn run_ebpf_preflight_checks(
                      lost. A program that passes all frames is enough. Senders must also compute their own \
                      checksums (\"ethtool -K … tx off\"). With lane = \"tc\", neither step is needed";
                 findings.push(PreflightFinding::new(Severity::Warn, Some(name), message));
-            } else if DRIVERS_THAT_LOSE_OFFLOADS.contains(&driver.as_str()) {
+            } else if DRIVERS_WHERE_XDP_DISABLES_OFFLOADS.contains(&driver.as_str()) {
                 let message = format!(
                     "the driver {driver} disables its offloads for XDP, which slows down bulk TCP; set lane \
                      = \"tc\" to keep the offloads"
@@ -387,7 +391,7 @@ fn describe_attachment(hook: Hook, program: &LoadedEbpfProgram) -> String {
 }
 
 fn supports_native_xdp(driver: &str) -> bool {
-    NATIVE_XDP_DRIVERS.contains(&driver) || DRIVERS_THAT_LOSE_OFFLOADS.contains(&driver)
+    NATIVE_XDP_DRIVERS.contains(&driver) || DRIVERS_WHERE_XDP_DISABLES_OFFLOADS.contains(&driver)
 }
 
 /// Removes the pinned links and tc filters that an earlier process left on these interfaces.
@@ -423,7 +427,7 @@ pub fn remove_abandoned_programs() -> Result<usize, String> {
     if let Ok(directory) = pins::namespace_pin_directory() {
         pins::remove_empty_directories(&directory);
     }
-    let claimed = claimed_interfaces().map_err(pin_owner_error_message)?;
+    let claimed = claimed_interfaces().map_err(format_abandoned_pin_check_error)?;
     let snapshot = netlink::read_snapshot_once().unwrap_or_default();
     for link in snapshot.links.iter().filter(|link| !claimed.contains(&link.name)) {
         // There is usually no filter to remove.
@@ -441,10 +445,10 @@ pub fn has_abandoned_programs() -> Result<bool, String> {
 }
 
 fn find_abandoned_pins() -> Result<Vec<PathBuf>, String> {
-    pins::abandoned_pins().map_err(pin_owner_error_message)
+    pins::abandoned_pins().map_err(format_abandoned_pin_check_error)
 }
 
-fn pin_owner_error_message(error: io::Error) -> String {
+fn format_abandoned_pin_check_error(error: io::Error) -> String {
     format!(
         "failed to determine which eBPF programs in {} belong to a running daemon: {error}; nothing was \
          removed; try again as root",
@@ -456,7 +460,7 @@ fn pin_owner_error_message(error: io::Error) -> String {
 mod tests {
     use super::*;
 
-    fn make_xdp_support(name: &str, driver: &str, mtu: u32) -> InterfaceXdpSupport {
+    fn test_interface_xdp_support(name: &str, driver: &str, mtu: u32) -> InterfaceXdpSupport {
         InterfaceXdpSupport {
             name: name.to_owned(),
             driver: driver.to_owned(),
@@ -473,8 +477,11 @@ mod tests {
     #[test]
     fn native_xdp_driver_selects_xdp() {
         for driver in ["ixgbe", "mlx5_core", "ena"] {
-            let choice = choose_for_interfaces(
-                &[make_xdp_support("eth0", driver, 1500), make_xdp_support("eth1", driver, 1500)],
+            let choice = choose_data_path_for_interfaces(
+                &[
+                    test_interface_xdp_support("eth0", driver, 1500),
+                    test_interface_xdp_support("eth1", driver, 1500),
+                ],
                 every_hook_usable,
             );
             assert_eq!(choice.kind, DataPathKind::Xdp, "{choice:?}");
@@ -492,8 +499,11 @@ mod tests {
             ("", "driver unknown"),
         ] {
             // One unsuitable interface is enough to rule out XDP.
-            let choice = choose_for_interfaces(
-                &[make_xdp_support("eth0", "ice", 1500), make_xdp_support("eth1", driver, 1500)],
+            let choice = choose_data_path_for_interfaces(
+                &[
+                    test_interface_xdp_support("eth0", "ice", 1500),
+                    test_interface_xdp_support("eth1", driver, 1500),
+                ],
                 every_hook_usable,
             );
             assert_eq!(choice.kind, DataPathKind::Tc, "{choice:?}");
@@ -517,60 +527,77 @@ mod tests {
             let one = InterfaceXdpSupport {
                 features,
                 cpus_without_queue,
-                ..make_xdp_support("eth1", driver, 1500)
+                ..test_interface_xdp_support("eth1", driver, 1500)
             };
             assert_eq!(
-                choose_for_interfaces(std::slice::from_ref(&one), every_hook_usable).kind,
+                choose_data_path_for_interfaces(std::slice::from_ref(&one), every_hook_usable).kind,
                 DataPathKind::Xdp,
                 "{one:?}"
             );
-            let choice =
-                choose_for_interfaces(&[make_xdp_support("eth0", "ice", 1500), one], every_hook_usable);
+            let choice = choose_data_path_for_interfaces(
+                &[test_interface_xdp_support("eth0", "ice", 1500), one],
+                every_hook_usable,
+            );
             assert_eq!(choice.kind, kind, "{choice:?}");
         }
-        let never =
-            InterfaceXdpSupport { features: says(false, false), ..make_xdp_support("eth0", "ice", 1500) };
-        assert_eq!(choose_for_interfaces(&[never], every_hook_usable).kind, DataPathKind::Tc);
+        let never = InterfaceXdpSupport {
+            features: says(false, false),
+            ..test_interface_xdp_support("eth0", "ice", 1500)
+        };
+        assert_eq!(choose_data_path_for_interfaces(&[never], every_hook_usable).kind, DataPathKind::Tc);
     }
 
     #[test]
     fn mtu_too_large_for_xdp_selects_tc() {
         assert_eq!(
-            choose_for_interfaces(&[make_xdp_support("eth0", "ice", MAX_XDP_MTU)], every_hook_usable).kind,
+            choose_data_path_for_interfaces(
+                &[test_interface_xdp_support("eth0", "ice", MAX_XDP_MTU)],
+                every_hook_usable
+            )
+            .kind,
             DataPathKind::Xdp
         );
-        let choice = choose_for_interfaces(&[make_xdp_support("eth0", "ice", 9000)], every_hook_usable);
+        let choice = choose_data_path_for_interfaces(
+            &[test_interface_xdp_support("eth0", "ice", 9000)],
+            every_hook_usable,
+        );
         assert!(choice.kind == DataPathKind::Tc && choice.reason.contains("9000"), "{choice:?}");
     }
 
     #[test]
     fn unusable_data_path_falls_back_and_reports_the_reason() {
-        let card = [make_xdp_support("eth0", "ice", 1500)];
+        let card = [test_interface_xdp_support("eth0", "ice", 1500)];
         let obstacle_for = |hook: Hook| (hook == Hook::Xdp).then(|| "another XDP program".to_owned());
-        let choice = choose_for_interfaces(&card, obstacle_for);
+        let choice = choose_data_path_for_interfaces(&card, obstacle_for);
         assert!(
             choice.kind == DataPathKind::Tc && choice.reason.contains("another XDP program"),
             "{choice:?}"
         );
-        for offers in [card, [make_xdp_support("eth0", "veth", 1500)]] {
-            let choice = choose_for_interfaces(&offers, |_| Some("CAP_BPF missing".to_owned()));
+        for offers in [card, [test_interface_xdp_support("eth0", "veth", 1500)]] {
+            let choice = choose_data_path_for_interfaces(&offers, |_| Some("CAP_BPF missing".to_owned()));
             assert!(choice.kind == DataPathKind::AfPacket && choice.reason.contains("CAP_BPF"), "{choice:?}");
         }
     }
 
     #[test]
     fn fallback_from_the_best_data_path_produces_a_warning() {
-        let card = [make_xdp_support("eth0", "ice", 1500)];
-        assert_eq!(choose_for_interfaces(&card, every_hook_usable).unavailable_preferred_kind, None);
+        let card = [test_interface_xdp_support("eth0", "ice", 1500)];
         assert_eq!(
-            choose_for_interfaces(&[make_xdp_support("eth0", "veth", 1500)], every_hook_usable)
-                .unavailable_preferred_kind,
+            choose_data_path_for_interfaces(&card, every_hook_usable).unavailable_preferred_data_path,
             None
         );
-        assert_eq!(DataPathChoice::explicit(DataPathKind::AfPacket).unavailable_preferred_kind, None);
-        let choice = choose_for_interfaces(&card, |_| Some("/sys/fs/bpf is read-only".to_owned()));
         assert_eq!(
-            (choice.kind, choice.unavailable_preferred_kind),
+            choose_data_path_for_interfaces(
+                &[test_interface_xdp_support("eth0", "veth", 1500)],
+                every_hook_usable
+            )
+            .unavailable_preferred_data_path,
+            None
+        );
+        assert_eq!(DataPathChoice::explicit(DataPathKind::AfPacket).unavailable_preferred_data_path, None);
+        let choice = choose_data_path_for_interfaces(&card, |_| Some("/sys/fs/bpf is read-only".to_owned()));
+        assert_eq!(
+            (choice.kind, choice.unavailable_preferred_data_path),
             (DataPathKind::AfPacket, Some(DataPathKind::Xdp))
         );
         assert!(choice.reason.contains("read-only"), "{choice:?}");

@@ -123,10 +123,10 @@ impl LoadedEbpfProgram {
     ///
     /// # Errors
     /// The kernel rejects the program. The error includes the verifier's log.
-    pub fn load_host_program(&mut self) -> io::Result<BorrowedFd<'_>> {
+    pub fn load_proxy_reply_program(&mut self) -> io::Result<BorrowedFd<'_>> {
         let program = self
             .ebpf
-            .program_mut(HOST_PROGRAM_NAME)
+            .program_mut(PROXY_REPLY_PROGRAM_NAME)
             .ok_or_else(|| io::Error::other("the eBPF object file has no such program"))?;
         let program: &mut SchedClassifier = program.try_into().map_err(io::Error::other)?;
         program.load().map_err(|e| io::Error::other(format_error_chain(&e)))?;
@@ -175,7 +175,7 @@ impl LoadedEbpfProgram {
 /// The name of the main program in both object files.
 const MAIN_PROGRAM_NAME: &str = "komainu";
 /// The name of the eBPF program that handles replies of the local HTTP proxy.
-const HOST_PROGRAM_NAME: &str = "komainu_host";
+const PROXY_REPLY_PROGRAM_NAME: &str = "komainu_host";
 
 /// Returns the highest CPU number in a sysfs CPU list. `which` is `possible` or `online`.
 pub(super) fn highest_cpu(which: &str) -> io::Result<u32> {

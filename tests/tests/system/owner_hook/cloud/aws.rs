@@ -82,7 +82,7 @@ impl CloudState {
                 self.move_addresses(balancer, new, accepted, reject)
             }
             "DescribeNetworkInterfaces" if values("Filter.1.Name") == ["ipv6-addresses.ipv6-address"] => {
-                let holder = self.future_holder(addresses("Filter.1.Value.")[0]);
+                let holder = self.assignee_after_pending_api_calls(addresses("Filter.1.Value.")[0]);
                 let id = |holder| format!("  <networkInterfaceId>eni-{holder}</networkInterfaceId>\n");
                 Some(Response::new(200, holder.map(id).unwrap_or_default()))
             }
@@ -97,7 +97,8 @@ impl CloudState {
             }
             // An IPv6 address that belongs to another interface cannot be assigned.
             "AssignIpv6Addresses"
-                if is_own && self.future_holder(addresses("Ipv6Addresses.")[0]).is_none() =>
+                if is_own
+                    && self.assignee_after_pending_api_calls(addresses("Ipv6Addresses.")[0]).is_none() =>
             {
                 self.move_addresses(balancer, addresses("Ipv6Addresses."), accepted, reject)
             }

@@ -34,7 +34,7 @@ impl CloudState {
             if address.is_ipv4() { balancer.ipv4_address } else { balancer.ipv6_address }
         };
         if request.method == "GET" {
-            let Some(to) = self.future_holder(address) else {
+            let Some(to) = self.assignee_after_pending_api_calls(address) else {
                 return Some(error_response(404, "NotFound", "The route does not exist."));
             };
             let state = if self.address_holders.get(&address) == Some(to) { "Succeeded" } else { "Updating" };

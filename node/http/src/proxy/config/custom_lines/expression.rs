@@ -103,7 +103,7 @@ pub fn check_expression(text: &str) -> Result<(), String> {
 }
 
 /// Validates an ACL test (an expression, flags and patterns), and returns its words for HAProxy.
-pub fn translate_acl_test(words: &[String]) -> Result<Vec<String>, String> {
+pub fn translate_acl_criterion_and_patterns(words: &[String]) -> Result<Vec<String>, String> {
     let [expression, patterns @ ..] = words else {
         return Err("expected a sample expression for the ACL to test".to_owned());
     };

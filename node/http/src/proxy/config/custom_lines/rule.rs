@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use komainu_proto::http::FRAMING_HEADERS;
 
-use super::expression::{check_expression, check_log_format, translate_acl_test};
+use super::expression::{check_expression, check_log_format, translate_acl_criterion_and_patterns};
 
 /// The keywords that a line may start with, for error messages.
 const ALLOWED_KEYWORDS_TEXT: &str =
@@ -57,16 +57,16 @@ enum ArgumentKind {
 use ArgumentKind::{Expression, HeaderName, Number, Text};
 
 /// Named options, each with the arguments that follow it.
-type OptionSpecs = &'static [(&'static str, &'static [ArgumentKind])];
+type RuleOptionSyntaxTable = &'static [(&'static str, &'static [ArgumentKind])];
 
-const REPLY_OPTIONS: OptionSpecs = &[
+const REPLY_OPTIONS: RuleOptionSyntaxTable = &[
     ("status", &[Number]),
     ("content-type", &[Text]),
     ("string", &[Text]),
     ("lf-string", &[Text]),
     ("hdr", &[HeaderName, Text]),
 ];
-const REDIRECT_OPTIONS: OptionSpecs = &[
+const REDIRECT_OPTIONS: RuleOptionSyntaxTable = &[
     ("location", &[Text]),
     ("prefix", &[Text]),
     ("scheme", &[Text]),
@@ -89,22 +89,26 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
             if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')) {
                 return Err(format!("invalid ACL name {name:?}: use letters, digits and -_."));
             }
-            Ok([vec![keyword.clone(), namespaced_acl_name(name)], translate_acl_test(test)?].concat())
+            Ok([
+                vec![keyword.clone(), namespaced_acl_name(name)],
+                translate_acl_criterion_and_patterns(test)?,
+            ]
+            .concat())
         }
         ("acl", []) => Err("expected a name and an expression after `acl`".to_owned()),
         // All remaining words are names of algorithms or media types.
         ("compression", [setting, ..]) if matches!(setting.as_str(), "algo" | "type") => Ok(words.to_vec()),
         ("compression", _) => Err("expected `algo` or `type` after `compression`".to_owned()),
-        ("http-error", _) => match consume_options(rest, REPLY_OPTIONS)? {
+        ("http-error", _) => match consume_rule_options(rest, REPLY_OPTIONS)? {
             [] => Ok(words.to_vec()),
             [word, ..] => Err(unexpected_word_error(word, "the end of the line")),
         },
         (keyword, _) => {
-            let after = consume_action(keyword, rest)?;
+            let after = consume_rule_action(keyword, rest)?;
             let mut output = words[..words.len() - after.len()].to_vec();
             match after {
                 [] => {}
-                [first, condition @ ..] if starts_condition(first) => {
+                [first, condition @ ..] if is_if_or_unless(first) => {
                     output.push(first.clone());
                     output.extend(translate_condition(condition, acls)?);
                 }
@@ -118,7 +122,7 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
 }
 
 /// Parses the action of a HAProxy rule and its arguments. Returns the rest of the line.
-fn consume_action<'a>(keyword: &str, words: &'a [String]) -> Result<&'a [String], String> {
+fn consume_rule_action<'a>(keyword: &str, words: &'a [String]) -> Result<&'a [String], String> {
     let Some((_, allowed)) = ALLOWED_RULE_ACTIONS.iter().find(|(known, _)| *known == keyword) else {
         return Err(format!("{keyword:?} is not allowed: a line must start with {ALLOWED_KEYWORDS_TEXT}"));
     };
@@ -132,12 +136,14 @@ fn consume_action<'a>(keyword: &str, words: &'a [String]) -> Result<&'a [String]
         "del-header" => consume_arguments(name, rest, &[HeaderName]),
         "set-method" | "set-path" | "set-pathq" | "set-query" => consume_arguments(name, rest, &[Text]),
         "set-timeout" => consume_arguments(name, rest, &[Text, Number]),
-        "set-status" => consume_options(consume_arguments(name, rest, &[Number])?, &[("reason", &[Text])]),
-        "wait-for-body" => consume_options(rest, &[("time", &[Number]), ("at-least", &[Number])]),
-        "redirect" => consume_options(rest, REDIRECT_OPTIONS),
-        "return" => consume_options(rest, REPLY_OPTIONS),
+        "set-status" => {
+            consume_rule_options(consume_arguments(name, rest, &[Number])?, &[("reason", &[Text])])
+        }
+        "wait-for-body" => consume_rule_options(rest, &[("time", &[Number]), ("at-least", &[Number])]),
+        "redirect" => consume_rule_options(rest, REDIRECT_OPTIONS),
+        "return" => consume_rule_options(rest, REPLY_OPTIONS),
         "deny" | "tarpit" => {
-            consume_options(consume_options(rest, &[("deny_status", &[Number])])?, REPLY_OPTIONS)
+            consume_rule_options(consume_rule_options(rest, &[("deny_status", &[Number])])?, REPLY_OPTIONS)
         }
         "set-var" => {
             let variable = action.strip_prefix("set-var(txn.own_").and_then(|rest| rest.strip_suffix(')'));
@@ -152,7 +158,7 @@ fn consume_action<'a>(keyword: &str, words: &'a [String]) -> Result<&'a [String]
 
 /// Parses the leading words that are listed in `options`, with their arguments. Returns the rest of
 /// the line.
-fn consume_options(mut words: &[String], options: OptionSpecs) -> Result<&[String], String> {
+fn consume_rule_options(mut words: &[String], options: RuleOptionSyntaxTable) -> Result<&[String], String> {
     while let [word, rest @ ..] = words
         && let Some((name, arguments)) = options.iter().find(|(name, _)| name == word)
     {
@@ -180,7 +186,7 @@ fn consume_arguments<'a>(
     let (arguments, rest) = words.split_at_checked(roles.len()).ok_or_else(missing)?;
     for (word, role) in arguments.iter().zip(roles) {
         // HAProxy accepts `if` as a value in some positions and not in others.
-        if starts_condition(word) {
+        if is_if_or_unless(word) {
             return Err(format!("{} before {word:?}", missing()));
         }
         match role {
@@ -198,7 +204,7 @@ fn consume_arguments<'a>(
     Ok(rest)
 }
 
-fn starts_condition(word: &str) -> bool {
+fn is_if_or_unless(word: &str) -> bool {
     matches!(word, "if" | "unless")
 }
 
@@ -239,7 +245,7 @@ fn translate_condition(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<St
             "{" => {
                 let end = rest.iter().position(|word| word == "}").ok_or("a closing } is missing")?;
                 output.push(word.clone());
-                output.extend(translate_acl_test(&rest[..end])?);
+                output.extend(translate_acl_criterion_and_patterns(&rest[..end])?);
                 output.push("}".to_owned());
                 rest = &rest[end + 1..];
             }
