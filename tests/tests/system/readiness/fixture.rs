@@ -86,11 +86,11 @@ fn topology_for_layout(layout: Layout, vip: IpAddr, is_one_armed: bool) -> Topol
         2,
         addr::inside_segment_addresses(addr::ROUTER_HOST_NUMBER),
     ));
-    let segment_addresses =
-        if is_one_armed { addr::service_segment_addresses } else { addr::inside_segment_addresses };
-    for name in backend_names(is_one_armed) {
+    // The lab already prepares the backends on the service network for mode `dsr`.
+    for name in INSIDE_BACKEND_NAMES {
         let backend = topology.host_mut(name);
-        backend.routes = segment_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
+        backend.routes =
+            addr::inside_segment_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
         backend.loopback_addresses = vec![vip];
     }
     if layout.has_subnet_per_balancer() {
@@ -170,7 +170,7 @@ impl ReadinessFixture {
         }
         let serve_vip =
             |name| Server::start(bed.host(name), name, &[ListenSpec::Http((vip, HTTP_PORT).into())]).unwrap();
-        let _vip_servers = backend_names(is_one_armed).into_iter().map(serve_vip).collect();
+        let _vip_servers = INSIDE_BACKEND_NAMES.into_iter().map(serve_vip).collect();
         let mut site = ReadinessFixture {
             bird_processes: BTreeMap::new(),
             tracked_programs: BTreeMap::new(),
