@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
 
-/// Time limit for the VIP probes to detect a fault. Three failed probes take 8 s, and detection
+/// Time limit for the VIP probes to detect a fault. Three failed probes take 6 s, and detection
 /// takes longer if only one of several backends fails.
 const FAULT_DETECTION_TIMEOUT: Duration = Duration::from_secs(90);
 /// The port of a backend that listens but never accepts a connection.

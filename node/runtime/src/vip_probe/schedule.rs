@@ -14,9 +14,11 @@ use super::connect::ProbeFailure;
 use super::history::{ProbeHistory, ServiceProbeResult, ServiceResponsiveness};
 use super::targets::{LocalNetwork, ProbeSpec, ProbeTarget};
 
-/// The interval between probes of a working address.
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval between probes while a failure is being confirmed or cleared.
+/// The interval between probes of a working address. Three timeouts confirm a failure, so an
+/// outage is detected within 9 s.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval between probes while a failure is being confirmed or cleared. A probe that has
+/// timed out took longer than this, so the next one starts at once.
 const FAILURE_RECHECK_INTERVAL: Duration = Duration::from_millis(1200);
 /// The minimum time between the starts of any two probes. Probing 4096 services takes 41 s.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(10);
@@ -178,10 +180,13 @@ impl ProbeSchedule {
         let Some(probe) = self.scheduled_probes.get_mut(spec) else { return };
         probe.in_flight = false;
         probe.skip_reason = None;
+        let has_timed_out = result == Err(ProbeFailure::TimedOut);
         probe.history.add_result(result, backend);
         probe.initial_probes_left = probe.initial_probes_left.saturating_sub(1);
         probe.next_probe_at = now
-            + if probe.initial_probes_left > 0 || probe.history.has_unconfirmed_failures() {
+            + if has_timed_out {
+                Duration::ZERO
+            } else if probe.initial_probes_left > 0 || probe.history.has_unconfirmed_failures() {
                 FAILURE_RECHECK_INTERVAL
             } else {
                 PROBE_INTERVAL
