@@ -93,7 +93,8 @@ impl VipHistory {
     }
 
     fn is_arp_check_due(&self) -> bool {
-        let rounds = self.rounds_without_reply.checked_sub(FAILED_PROBE_ROUNDS_UNTIL_FAULT);
+        // The ARP check takes the place of the last failed round.
+        let rounds = self.rounds_without_reply.checked_sub(FAILED_PROBE_ROUNDS_UNTIL_FAULT - 1);
         rounds.is_some_and(|rounds| rounds.is_multiple_of(ROUNDS_PER_ARP_CHECK))
     }
 
