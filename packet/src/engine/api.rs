@@ -339,6 +339,11 @@ impl Engine {
         self.flow_event_applier(now).apply(event, now);
     }
 
+    /// Applies flow events in their order. This is faster than applying them one at a time.
+    pub fn apply_flow_events(&mut self, events: &[FlowEvent], now: BootTime) {
+        self.flow_event_applier(now).apply_batch(events, now);
+    }
+
     /// Returns how many more flows the eBPF program may create. A new flow counts against this
     /// quota only once it has been reported through [`Engine::apply_flow_event`].
     pub fn remaining_new_flow_quota(&mut self, now: BootTime) -> u64 {

@@ -65,6 +65,16 @@ pub(crate) struct FlowEventApplier<'a> {
 }
 
 impl FlowEventApplier<'_> {
+    /// Applies flow events in their order.
+    pub(crate) fn apply_batch(&mut self, events: &[FlowEvent], now: BootTime) {
+        let new_flows = events.iter().filter(|event| event.is_new_flow);
+        let keys = new_flows.filter_map(|event| Some((event.key, self.backend_key(event)?.0)));
+        self.flows.flow_table.prefetch_buckets(keys);
+        for event in events {
+            self.apply(event, now);
+        }
+    }
+
     /// Applies one flow event.
     pub(crate) fn apply(&mut self, event: &FlowEvent, now: BootTime) {
         // The eBPF program's timestamp may be slightly ahead of the engine's.
@@ -160,13 +170,7 @@ impl FlowEventApplier<'_> {
     /// `None`.
     fn resolve_backend_or_reject_flow(&mut self, event: &FlowEvent) -> Option<(BackendKey, Duration)> {
         let service = event.key.service;
-        let (backend, backend_port, active) =
-            self.flows.service_and_backend_states.backend_endpoint(service, event.backend)?;
-        let (snat, snat_port) = event.snat_endpoint;
-        let backend_port = if backend_port == 0 { event.key.port } else { backend_port };
-        let protocol = event.protocol().number();
-        let name =
-            BackendKey { protocol, backend_address: backend, backend_port, snat_address: snat, snat_port };
+        let (name, active) = self.backend_key(event)?;
         match self.flows.service_and_backend_states.active_service_index(service).filter(|_| active) {
             Some(index) => Some((name, self.tables.services()[usize::from(index)].idle_timeout)),
             None => {
@@ -174,6 +178,20 @@ impl FlowEventApplier<'_> {
                 None
             }
         }
+    }
+
+    /// Returns the key that matches the backend's responses for this flow, and whether the backend
+    /// is still in the forwarding plan.
+    fn backend_key(&self, event: &FlowEvent) -> Option<(BackendKey, bool)> {
+        let service = event.key.service;
+        let (backend, backend_port, active) =
+            self.flows.service_and_backend_states.backend_endpoint(service, event.backend)?;
+        let (snat, snat_port) = event.snat_endpoint;
+        let backend_port = if backend_port == 0 { event.key.port } else { backend_port };
+        let protocol = event.protocol().number();
+        let name =
+            BackendKey { protocol, backend_address: backend, backend_port, snat_address: snat, snat_port };
+        Some((name, active))
     }
 
     fn reject_flow(&mut self, event: &FlowEvent, backend_side: &BackendKey) {

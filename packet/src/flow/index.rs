@@ -53,6 +53,14 @@ impl HashIndex {
         found.or_else(|| self.resize_in_progress.as_ref().and_then(|old| old.cells.find(hash, &mut is_match)))
     }
 
+    /// Loads the bucket for `hash` into the CPU cache. No instruction depends on the loaded value,
+    /// so the cache misses of consecutive calls overlap.
+    #[inline]
+    pub(super) fn prefetch(&self, hash: u32) {
+        let buckets = &self.current_bucket_array;
+        std::hint::black_box(buckets.cells[hash as usize & buckets.index_mask]);
+    }
+
     /// Adds the flow number `entry` to the hash table under `hash`.
     pub(super) fn insert(&mut self, hash: u32, entry: u32) {
         if self.resize_in_progress.is_some() {

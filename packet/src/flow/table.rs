@@ -145,6 +145,26 @@ impl FlowTable {
             .map(FlowId)
     }
 
+    /// Loads the index buckets for the keys of new flows into the CPU cache, so that the following
+    /// insertions do not wait for memory one after another.
+    pub fn prefetch_buckets(&self, keys: impl Iterator<Item = (FlowKey, BackendKey)>) {
+        let hash_keys = |(key, bound): (FlowKey, BackendKey)| {
+            let client = to_mapped_octets(key.client.ip());
+            let (backend, snat) =
+                (to_mapped_octets(bound.backend_address), to_mapped_octets(bound.snat_address));
+            (
+                self.client_hash(&client, key.service, (key.port, key.client.port())),
+                self.backend_hash(&backend, &snat, (bound.protocol, bound.backend_port, bound.snat_port)),
+            )
+        };
+        // Compute all hashes first, so that the loads are close enough together to overlap.
+        let hashes: Vec<(u32, u32)> = keys.map(hash_keys).collect();
+        for (client, backend) in hashes {
+            self.client_index.prefetch(client);
+            self.backend_index.prefetch(backend);
+        }
+    }
+
     /// Returns the flow with this ID.
     ///
     /// # Panics

@@ -89,14 +89,15 @@ impl FlowEventConsumer {
     /// Applies all flow events to the engine and renews the CPUs' quotas for new flows. Returns the
     /// number of events.
     pub fn apply_events_to_engine(&mut self, engine: &mut Engine, now: BootTime) -> usize {
-        let mut event_count = 0;
+        let (mut event_count, mut batch) = (0, Vec::new());
         while event_count < MAX_FLOW_EVENTS_PER_BATCH {
-            let taken = self.drain_events(EVENTS_PER_CPU_QUOTA_RENEWAL, |event| {
-                engine.apply_flow_event(&decode_flow_event(event), now)
-            });
+            batch.clear();
+            let taken =
+                self.drain_events(EVENTS_PER_CPU_QUOTA_RENEWAL, |event| batch.push(decode_flow_event(event)));
             if taken == 0 {
                 break;
             }
+            engine.apply_flow_events(&batch, now);
             event_count += taken;
             self.renew_cpu_flow_quotas(engine, now);
             if taken < EVENTS_PER_CPU_QUOTA_RENEWAL {
