@@ -20,8 +20,8 @@ pub struct LeaseUpdate {
     /// The node may forward traffic until this time.
     pub forward_until: Instant,
     /// The node may advertise routes to the group's VIPs until this time. The routes remain while
-    /// the node answers ARP/ND and, after a handover, until the routers know the new owner. The
-    /// routes expire before forwarding stops.
+    /// the node answers ARP/ND, but they expire before forwarding stops. After a handover, they
+    /// remain until the routers know the new owner.
     pub route_until: Instant,
 }
 
@@ -36,8 +36,8 @@ pub trait DataPath: Send + Sync {
     /// Announces the group's addresses. Called after `set_lease` each time this node becomes the
     /// owner, and again when a network partition heals.
     fn announce_vips(&self, group: GroupId);
-    /// Returns the Raft log index that the installed forwarding tables reflect. A new owner serves
-    /// a VIP group only after this index has reached the entry that made it the owner.
+    /// Returns the Raft log index of the installed forwarding tables. A log entry assigns each VIP
+    /// group to its owner. A new owner serves the group only after the tables include that entry.
     fn installed_tables_log_index(&self) -> u64;
     /// Returns the nodes that have all tracked connections of this node's groups, except for
     /// changes in flight. A graceful handover goes to one of them. `None` means that this data path
@@ -45,9 +45,9 @@ pub trait DataPath: Send + Sync {
     fn synced_standbys(&self) -> Option<Vec<NodeId>> {
         None
     }
-    /// Returns the VIP groups whose tracked connections have been fully synchronised to this node.
-    /// Each group comes with the epoch of the owner that sent the connections. A restart loses all
-    /// tracked connections, even those of the node's own groups.
+    /// Returns the VIP groups whose tracked connections this node has received in full. Each group
+    /// comes with the sender's ownership epoch. A restart loses all tracked connections, even those
+    /// of the node's own groups.
     fn groups_with_synced_flows(&self) -> Vec<GroupOwnership> {
         Vec::new()
     }
@@ -56,8 +56,8 @@ pub trait DataPath: Send + Sync {
     fn flow_sync_source_nodes(&self) -> Option<Vec<NodeId>> {
         None
     }
-    /// Returns the VIP groups whose traffic the network still routes to the previous owner after a
-    /// handover. That node keeps forwarding the traffic. The list is empty if VIPs move by ARP/ND
+    /// Returns the VIP groups that have been handed over but are still routed to the previous
+    /// owner. That node keeps forwarding their traffic. The list is empty if VIPs move by ARP/ND
     /// announcement.
     fn groups_awaiting_vip_move(&self) -> Vec<GroupId> {
         Vec::new()

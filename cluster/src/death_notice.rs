@@ -32,8 +32,7 @@ use crate::lease::{DEATH_NOTICE_MAX_BYTES, MAX_PEERS};
 /// last one ends long before a service manager would kill the sender.
 pub const RETRANSMIT_DELAYS_MS: [u64; 5] = [1, 2, 4, 8, 16];
 
-/// The size of one buffer for the message that announces the daemon's exit. The buffer holds a
-/// header and one datagram per peer.
+/// The size of one death notice buffer. The buffer holds a header and one datagram per peer.
 const NOTICE_BUFFER_LEN: usize = HEADER_LEN + MAX_PEERS * MAX_DATAGRAM_LEN;
 /// Maximum size of a stored datagram: two length bytes, an IPv6 address with zone and port as text,
 /// and the encrypted payload.
@@ -45,11 +44,11 @@ const HEADER_LEN: usize = 8;
 const FIRST_BUFFER_OFFSET: usize = 64;
 const SHARED_MEMORY_LEN: usize = FIRST_BUFFER_OFFSET + 2 * NOTICE_BUFFER_LEN;
 
-/// The selector value that means that no exit notification is stored in shared memory. Any other
-/// value is the index of the valid buffer plus 1.
+/// The selector has this value while shared memory holds no death notice. Any other value is the
+/// index of the valid buffer plus 1.
 const NO_DEATH_NOTICE: u64 = 0;
 
-/// An encrypted datagram that announces the exit of this process, and its destination.
+/// An encrypted datagram and its destination. The datagram announces the exit of this process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeathNoticeDatagram {
     /// The destination address.

@@ -51,12 +51,12 @@ mod selection;
 
 use self::selection::ReadinessOwnerSelector;
 
-/// Leadership moves to the owner of all groups after ownership has been stable, and the owner's
-/// heartbeats uninterrupted, for this long.
+/// The delay before leadership moves to the node that owns all groups. During the delay, ownership
+/// must not change and the owner's heartbeats must not be interrupted.
 pub const LEADER_TRANSFER_DELAY: Duration = Duration::from_secs(2);
-/// A group fails over if its owner has not reached the gateway for this long while another node
-/// has. Nodes probe their gateways at different times, so one may notice a router restart up to 0.5
-/// s before another.
+/// A group fails over if its owner cannot reach the gateway for this long. Another node must reach
+/// the gateway during that time. Nodes probe at different times, so one may notice a router restart
+/// up to 0.5 s before another.
 pub const GATEWAY_LOSS_FAILOVER_DELAY: Duration = Duration::from_secs(1);
 /// A node whose forwarding tables lag behind the replicated state by more than this is not ready
 /// for a new group.
@@ -78,9 +78,9 @@ pub struct OwnershipDirector {
     leaving_nodes: BTreeSet<NodeId>,
     /// The newest proposal for each group, and when it was made.
     last_proposals: BTreeMap<GroupId, (OwnershipProposal, Instant)>,
-    /// For each node, when the leader last proposed to free the addresses reserved for it. An
-    /// address that is removed from a VIP group stays reserved while its former owner may still
-    /// answer ARP/ND for it.
+    /// For each node, the time of the last proposal to free its reserved addresses. An address may
+    /// be removed from a VIP group while the owner still answers ARP/ND for it. The address stays
+    /// reserved until that node can no longer answer.
     address_release_proposed_at: BTreeMap<NodeId, Instant>,
     /// The applied log index, sampled once per second over the last few seconds.
     applied_index_history: VecDeque<(Instant, u64)>,
@@ -120,8 +120,8 @@ pub struct OwnershipDecision {
     pub reason: String,
 }
 
-/// A balancer with a working data path. Its links are all up, or the other balancers have lost
-/// links too.
+/// A balancer with a working data path. It may have a link down only if the other balancers have
+/// lost links too.
 #[derive(Clone, Copy, Debug)]
 struct WorkingBalancer {
     node: NodeId,
@@ -129,7 +129,7 @@ struct WorkingBalancer {
     has_recent_forwarding_tables: bool,
     /// Whether the node reaches its gateway, or has no gateway to probe.
     reaches_gateway: bool,
-    /// Whether the node has lost a link to backends, as all other balancers have.
+    /// Whether this balancer and all other balancers have lost a link to backends.
     has_lost_backend_link: bool,
 }
 
@@ -223,9 +223,9 @@ impl OwnershipDirector {
         }
     }
 
-    /// Returns the node that leadership should be transferred to, if any. That is the owner of all
-    /// groups after [`LEADER_TRANSFER_DELAY`], or any node that can lead if this node is shutting
-    /// down or being removed.
+    /// Returns the target of a leadership transfer, if any. A node that owns all groups becomes the
+    /// target after [`LEADER_TRANSFER_DELAY`]. If this node is shutting down or being removed, any
+    /// node that can lead qualifies.
     pub fn next_leader(
         &self,
         state: &State,
@@ -251,8 +251,8 @@ impl OwnershipDirector {
                 })
         };
         if is_departing {
-            // Hand over this node's groups first. If there is no other balancer, they lose their
-            // owner in any case.
+            // Hand over this node's groups first. If there is no other balancer, the groups lose
+            // their owner anyway.
             if owned_here && !self.operational_nodes(state, lease_core, now).0.is_empty() {
                 return None;
             }
@@ -317,9 +317,9 @@ impl OwnershipDirector {
             .map_or(0, |(_, index)| *index)
     }
 
-    /// Returns two lists of balancers. The first has those that could own a VIP group, starting
-    /// with this node because it can serve soonest. The second has those that would qualify if they
-    /// were not drained.
+    /// Returns two lists: the balancers that could own a VIP group, and the drained balancers that
+    /// would otherwise qualify. This node comes first among the possible owners, because it can
+    /// serve soonest.
     fn operational_nodes(
         &self,
         state: &State,
@@ -428,8 +428,9 @@ impl OwnershipDirector {
         let lasts = |(reaches_gateway, since): &(bool, Instant), r| {
             *reaches_gateway == r && now.duration_since(*since) >= GATEWAY_LOSS_FAILOVER_DELAY
         };
-        // The owner remains a candidate until its gateway has been unreachable, and another node's
-        // gateway reachable, for `GATEWAY_LOSS_FAILOVER_DELAY`.
+        // The owner remains a candidate during a short loss of its gateway. It is excluded once the
+        // loss has lasted for `GATEWAY_LOSS_FAILOVER_DELAY`. Another node must have reached its own
+        // gateway for equally long.
         let keeps = |node: NodeId| {
             group.owner == Some(node)
                 && !(self.gateway_reachability.get(&node).is_some_and(|g| lasts(g, false))
@@ -555,8 +556,8 @@ impl OwnershipDirector {
             if c.node == lease_core.raft_id().node() {
                 return lease_core.groups_with_synced_flows().any(|g| g == group.id);
             }
-            // The peer reports that it has the group's flows, but it may mean those of an earlier
-            // owner. Trust the report only if the peer has applied the log entry that assigned the
+            // The peer reports that it has the group's flows, but they may have come from an
+            // earlier owner. Trust the report only if the peer has applied the assignment of the
             // current owner.
             lease_core.peer(c.node).is_some_and(|p| {
                 p.applied_index >= group.assigned_index && p.groups_with_synced_flows.contains(&group.id)
@@ -677,8 +678,8 @@ fn groups_per_node(state: &State) -> BTreeMap<NodeId, usize> {
     load
 }
 
-/// Selects a standby that still has the flows that the owner lost when it restarted. Skips a
-/// standby from which an operator has moved the group away.
+/// Selects a standby that still has the flows of a restarted owner. Skips a standby if an operator
+/// has moved the group away from it.
 fn choose_synced_standby(
     group: &GroupState,
     synced: &[NodeId],

@@ -80,8 +80,8 @@ pub enum KeyError {
     RngFailed(String),
 }
 
-/// Returns advice for an unusable key file. Generating a new key is never the first advice, because
-/// a node with its own key cannot join the existing cluster.
+/// Returns advice for an unusable key file. The advice suggests a new key only as a last resort,
+/// because a node with a different key cannot join the existing cluster.
 fn key_file_advice(kind: std::io::ErrorKind) -> &'static str {
     match kind {
         std::io::ErrorKind::PermissionDenied => {
@@ -198,8 +198,8 @@ impl ClusterKey {
     }
 }
 
-/// Returns the associated data for a stored secret. It cannot collide with that of a message
-/// ([`message_aad`]), which has the version byte in place of the first space.
+/// Returns the associated data for a stored secret. It never equals the associated data of a
+/// message ([`message_aad`]): a message has its version byte where this data has its first space.
 fn stored_secret_aad(what: &str) -> Vec<u8> {
     [b"komainu kept ", what.as_bytes()].concat()
 }

@@ -24,11 +24,11 @@ use crate::time::Instant;
 /// The upper limit for the preemption delay after doubling. A configured delay above this limit is
 /// used unchanged.
 pub const MAX_PREEMPT_DELAY: Duration = Duration::from_secs(600);
-/// If the configured preemption delay is shorter than this value, the backoff doubles this value
-/// instead.
+/// The minimum base of the backoff. If the configured preemption delay is shorter, doubling starts
+/// from this value.
 const MIN_BACKOFF_BASE: Duration = Duration::from_secs(1);
-/// The count of a preferred node's ownership losses decreases by one after this much time without a
-/// further loss.
+/// The ownership losses of a preferred node are counted. The count decreases by one after this much
+/// time without a further loss.
 pub const OWNERSHIP_LOSS_DECAY_INTERVAL: Duration = Duration::from_secs(600);
 /// The upper limit for the count of ownership losses. It is enough to double [`MIN_BACKOFF_BASE`]
 /// up to [`MAX_PREEMPT_DELAY`].

@@ -43,9 +43,9 @@ pub struct PendingRequestId(pub u64);
 pub enum Request {
     /// Replicates and applies a command.
     Command(Box<Command>),
-    /// Admits a node that is not in the leader's node file. The request completes when the node is
-    /// a member, and the node votes once it has caught up. The request is replicated, so it
-    /// survives a client disconnect and a change of leader.
+    /// Admits a node that is not in the leader's node file. The request is replicated, so it
+    /// survives a client disconnect and a change of leader. It completes when the node is a member;
+    /// the node votes only after catching up.
     Join {
         /// The node to admit.
         node: NodeIdentity,
@@ -134,8 +134,8 @@ pub enum Output {
         /// `true` starts probing and `false` stops it.
         enabled: bool,
     },
-    /// Saves to disk the configuration changes that this node is about to discard in order to
-    /// rejoin the cluster. Call [`super::RaftCore::handle_orphaned_changes_saved`] afterwards. This
-    /// node holds no leases in the meantime.
+    /// Saves configuration changes to disk, because this node will discard them to rejoin the
+    /// cluster. Call [`super::RaftCore::handle_orphaned_changes_saved`] afterwards. This node holds
+    /// no leases in the meantime.
     OrphanedChanges(Box<OrphanedChanges>),
 }

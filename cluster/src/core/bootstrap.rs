@@ -20,9 +20,9 @@ use super::replica::{Replica, new_raft};
 use crate::lease::PeerView;
 use crate::state::{Change, Command, Member, State};
 
-/// How long the node that was chosen to create the cluster (the founder) may be unreachable before
-/// another node replaces it. This is far longer than bootstrapping or a scheduling delay takes,
-/// because two clusters never merge automatically.
+/// The nodes choose one node to create the cluster (the founder), and replace it if it is
+/// unreachable for this long. Two clusters never merge automatically, so the timeout far exceeds
+/// the duration of bootstrapping or a scheduling delay.
 const BOOTSTRAP_NODE_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Index and term of the first snapshot. The log starts after this index.
 pub(super) const FIRST_SNAPSHOT_INDEX_AND_TERM: (u64, u64) = (1, 1);
@@ -59,8 +59,8 @@ impl BootstrapNodeElection {
         }
         let lowest = present.iter().map(|p| p.identity.id).chain([me]).min();
         let support = match self.chosen_founder_node {
-            // If the node that was chosen to create the cluster has itself chosen another node, it
-            // will not create a cluster. This node can therefore safely choose that other node too.
+            // The chosen node may itself have chosen a different node to create the cluster. It
+            // then creates no cluster, so this node can safely adopt its choice.
             Some(node) if node != me => {
                 match lease_core.peer(node).filter(|p| {
                     p.since_last_heartbeat < BOOTSTRAP_NODE_UNREACHABLE_TIMEOUT && p.cluster_id == 0

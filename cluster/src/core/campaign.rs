@@ -1,6 +1,6 @@
 //! Decides when this node starts a Raft election, and which vote requests it considers. After
-//! acknowledging a leader's heartbeat, a node must not vote for a fixed time. This module enforces
-//! that promise rule of the safety argument in [`crate::lease`].
+//! acknowledging a leader's heartbeat, a node must not vote for a fixed time. The safety argument
+//! in [`crate::lease`] calls this the promise rule, and this module enforces it.
 
 use std::sync::Arc;
 
@@ -15,8 +15,7 @@ use crate::lease::LeaseCore;
 use crate::lock::lock_or_panic;
 use crate::time::Instant;
 
-/// The context with which the `raft` crate marks vote requests that result from a leadership
-/// transfer.
+/// The `raft` crate sets this context on vote requests during a leadership transfer.
 const TRANSFER_VOTE_CONTEXT: &[u8] = b"CampaignTransfer";
 
 /// This node's election timer and pending vote requests.
@@ -85,8 +84,7 @@ impl Campaign {
         }
         let raft = &mut replica.raft;
         // The `raft` crate ignores vote requests for some ticks after a leader's heartbeat. Bypass
-        // that check, because this node already refuses to vote for a longer time after each such
-        // heartbeat.
+        // that check, because this node already enforces a longer wait of its own.
         raft.raft.election_elapsed = raft.raft.election_timeout();
         let term_before = raft.raft.term;
         // An error only means that the message does not fit the current state, so it can be
@@ -127,9 +125,9 @@ impl Campaign {
         }
     }
 
-    /// Returns whether this node's leases have enough time left for an election. The leader of
-    /// `term` has asked this node to take over, but a candidate's leases are not renewed, so the
-    /// node may wait for one more renewal. After four heartbeat intervals, it starts the election
+    /// Returns whether this node's leases have enough time left for an election, after a takeover
+    /// request from the leader of `term`. A candidate's leases are not renewed, so the node may
+    /// first wait for one more renewal. After four heartbeat intervals, it starts the election
     /// regardless.
     fn leases_outlast_election(&mut self, replica: &Replica, term: u64, lease_core: &LeaseCore) -> bool {
         let (now, timing) = (replica.now.monotonic, &replica.config.timing);
@@ -166,8 +164,8 @@ impl Campaign {
         self.vote_tracker.leader_died_at = at;
     }
 
-    /// Starts a Raft election if one is due and this node's promise not to vote has expired
-    /// (promise rule).
+    /// Starts a Raft election if one is due. A node promises not to vote for a fixed time after a
+    /// leader's heartbeat, and that time must have passed (promise rule).
     pub(super) fn start_election_if_due(&mut self, replica: &mut Replica, solo: &StandaloneTracker) {
         let now = replica.now.monotonic;
         let lease_core = Arc::clone(&replica.lease_core);
@@ -196,8 +194,8 @@ impl Campaign {
         lease_core.reject_leaders_below_term(replica.raft.raft.term);
     }
 
-    /// Returns the vote requests to resend, in case a request or its response was lost. They are
-    /// resent once per heartbeat interval while this node is a candidate in their term.
+    /// Returns the vote requests to resend, in case a request or its response was lost. A candidate
+    /// resends the requests of its current term once per heartbeat interval.
     pub(super) fn requests_to_resend(&mut self, replica: &Replica) -> Vec<Message> {
         let raft = &replica.raft.raft;
         let candidate_in = (raft.state == StateRole::Candidate).then_some(raft.term);
@@ -208,10 +206,9 @@ impl Campaign {
 /// Returns whether this node must wait for a disk write before it starts an election.
 fn must_wait_for_disk(replica: &Replica, solo: &StandaloneTracker) -> bool {
     let (log, disk) = (&replica.raft.raft.raft_log, &replica.pending_writes);
-    // Three disk writes delay an election. The first write creates the store, without which no vote
-    // would survive a restart. An earlier vote must be on disk before a new one can be written. A
-    // sole voter must have its whole log on disk, because it becomes leader immediately and `raft`
-    // requires this.
+    // Three disk writes delay an election. The store must have been created, or no vote would
+    // survive a restart, and an earlier vote must be on disk before a new one is written. A sole
+    // voter becomes leader immediately, so `raft` requires its whole log to be on disk.
     disk.last_submitted_seq > 0 && disk.last_persisted_seq == 0
         || disk.has_unpersisted_vote()
         || replica.is_installing_snapshot()
@@ -219,8 +216,8 @@ fn must_wait_for_disk(replica: &Replica, solo: &StandaloneTracker) -> bool {
         || replica.conf_state.voters.len() == 1 && log.persisted < log.last_index()
 }
 
-/// Skips a Raft term if necessary, so that a node in standalone mode uses only even terms or only
-/// odd terms. The parity follows the term in which the node entered that mode.
+/// Skips a Raft term if necessary. A node in standalone mode uses only even terms or only odd
+/// terms. The term at the start of that mode determines which.
 fn skip_term_of_wrong_parity(replica: &mut Replica) {
     if replica.applied_state.solo.is_none() {
         return;

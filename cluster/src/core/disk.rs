@@ -37,9 +37,9 @@ pub(super) struct WorkUnblockedByWrite {
 }
 
 impl PendingWrites {
-    /// Registers a disk write and returns its sequence number. `ready` is the number of the
-    /// `raft::Ready` batch that the write completes, or 0 for none. `promise` is true if the write
-    /// changes the term or vote.
+    /// Registers a disk write and returns its sequence number. The write completes the
+    /// `raft::Ready` batch with the number `ready`, or no batch if `ready` is 0. `promise` is true
+    /// if the write changes the term or vote.
     pub(super) fn register_write(&mut self, ready: u64, promise: bool) -> u64 {
         self.last_submitted_seq += 1;
         if promise {

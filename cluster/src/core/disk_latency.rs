@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::time::Instant;
 
-/// How long a leader that is shutting down waits for the disks to become fast enough for a
-/// leadership transfer without an outage. This is shorter than the timeout for a clean shutdown.
+/// A leadership transfer needs fast disks to avoid an outage. During shutdown, the leader waits at
+/// most this long for the disk latency to drop. This is shorter than the timeout for a clean
+/// shutdown.
 const FAST_DISK_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a disk latency measurement stays valid. A slow disk is measured again after this time.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,9 +46,9 @@ impl DiskLatencyProbe {
         }
     }
 
-    /// Decides whether the disks are fast enough for a leadership transfer. `is_shutting_down` is
-    /// true if the leader cannot wait indefinitely because it is shutting down. `is_written`
-    /// reports whether every live voter has stored a given log entry.
+    /// Decides whether the disks are fast enough for a leadership transfer. If `is_shutting_down`
+    /// is true, the leader waits only for a limited time. `is_written` reports whether every live
+    /// voter has stored a given log entry.
     pub(super) fn evaluate_measurement(
         &mut self,
         is_shutting_down: bool,

@@ -11,11 +11,11 @@ use komainu_proto::domain::Role;
 use crate::time::Instant;
 use crate::timing::Timing;
 
-/// Number of pre-votes that are retried after a short delay. A pre-vote is cheap, and usually fails
-/// only because another voter may not vote for a few more milliseconds. The limit stops an isolated
-/// node from retrying at this rate forever.
+/// Number of pre-votes that are retried after a short delay. A pre-vote is cheap, and the usual
+/// cause of failure is brief: another node must wait a few more milliseconds before voting. The
+/// limit stops an isolated node from retrying at this rate forever.
 const QUICK_PRE_VOTE_ATTEMPTS: u32 = 8;
-/// Maximum number of times that the wait for votes is doubled, which gives at most 16 election
+/// The wait for votes doubles at most this many times. The longest wait is therefore 16 election
 /// timeouts.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 4;
 
@@ -109,9 +109,9 @@ impl ElectionTimer {
         self.timeout = self.pick_random_timeout();
     }
 
-    /// Shortens the election timeout after the leader's process has exited. The election then waits
-    /// only until this node is allowed to vote again. To avoid split votes, a balancer that has the
-    /// leader's flows (`synced`) starts an election first, then other balancers, then witnesses.
+    /// Shortens the election timeout after the leader's process has exited, so this node waits only
+    /// for permission to vote again. Staggered timeouts avoid split votes. Balancers with the
+    /// leader's flows (`synced`) go first, then other balancers, then witnesses.
     pub(super) fn shorten_after_leader_death(&mut self, synced: bool, now: Instant) {
         let beat = self.timing.heartbeat_interval;
         self.started_at = now;

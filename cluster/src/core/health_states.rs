@@ -17,8 +17,9 @@ use crate::time::Instant;
 /// proposes that state again.
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The leader batches changes of backend health while its previous Raft proposal is pending, for at
-/// most this time. A log entry costs about the same for one backend as for a thousand.
+/// The maximum time that changes of backend health are batched. The leader batches them while its
+/// previous Raft proposal is pending. A log entry costs about the same for one backend as for a
+/// thousand.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// The applied and the proposed health states of all backends.
@@ -88,9 +89,9 @@ impl HealthStateTracker {
             .is_some_and(|(index, at)| applied < index && now.duration_since(at) < MAX_BATCH_DELAY)
     }
 
-    /// Discards failed health check results from owners that may have lost their own network path
-    /// to the backends. Marking those backends down would reset connections that a failover to
-    /// another balancer would preserve.
+    /// Discards an owner's failed health checks if the fault may be in that owner's network path.
+    /// Marking the backends down would reset their connections. A failover to another balancer
+    /// preserves them.
     pub(super) fn drop_suspect_check_failures(
         &self,
         seen: &mut [(NodeId, Vec<HealthObservation>)],
@@ -108,9 +109,9 @@ impl HealthStateTracker {
         }
     }
 
-    /// Returns the health states that the leader should propose at log index `index`, based on the
-    /// balancers' health check results from [`collect_check_results`]. The results of the group's
-    /// owner are preferred; without them, any live balancer's results are used.
+    /// Returns the health states that the leader should propose at log index `index`. They are
+    /// based on the balancers' health check results from [`collect_check_results`]. The group's
+    /// owner is the preferred source, and any live balancer is the fallback.
     pub(super) fn states_to_propose(
         &mut self,
         state: &State,
@@ -159,8 +160,8 @@ fn health_checked_backends(service: &ServiceState) -> impl Iterator<Item = &Back
     service.configured_backends().filter(move |_| service.has_health_check())
 }
 
-/// Returns each live balancer's results that differ from the replicated health states. The results
-/// are copied, because heartbeats are blocked while the caller holds the lock.
+/// Returns the health check results that differ from the replicated health states, for each live
+/// balancer. The results are copied, because the caller's lock blocks heartbeats.
 pub(super) fn collect_check_results(
     state: &State,
     lease_core: &LeaseCore,

@@ -16,9 +16,9 @@ use crate::api::HealthObservation;
 use crate::state::{ServiceState, State};
 use crate::time::Instant;
 
-/// How long the first health check results of a service are held back while its other backends have
-/// no result. Healthy backends respond within a few milliseconds, and clients should not have to
-/// wait for checks that time out.
+/// The maximum wait for the first health check results of all backends in a service. Early results
+/// are held back during this wait. Healthy backends respond within a few milliseconds, and clients
+/// should not have to wait for checks that time out.
 const INITIAL_HEALTH_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Tracks the services whose first health states are being held back.
@@ -29,9 +29,9 @@ pub(super) struct InitialHealthBatcher {
 }
 
 impl InitialHealthBatcher {
-    /// Returns the backends in `due` whose first health state should wait to be batched with the
-    /// rest of their service. Only the services of the backends in `due` are examined, because the
-    /// leader calls this after every event.
+    /// Returns the backends in `due` whose first health state must wait. That state is batched with
+    /// those of the service's other backends. The leader calls this after every event, so it
+    /// examines only services with a backend in `due`.
     pub(super) fn backends_with_delayed_health_state(
         &mut self,
         state: &State,

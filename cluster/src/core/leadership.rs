@@ -43,9 +43,9 @@ impl Leadership {
         }
     }
 
-    /// Proposes a change that the leader itself has decided on, with an optional short `reason`. A
-    /// change that is already in the Raft log is not proposed again, because it cannot be lost
-    /// within a term. Returns `false` if proposing is not possible now.
+    /// Proposes one of the leader's own decisions with an optional short `reason`, and returns
+    /// `false` if proposing is not possible now. The Raft log cannot lose an entry within a term,
+    /// so a pending change is not proposed again.
     pub(super) fn propose(&mut self, replica: &mut Replica, change: Change, reason: &str) -> bool {
         if self.pending_proposals.iter().any(|(_, proposed)| *proposed == change) {
             return true;

@@ -19,7 +19,8 @@ use crate::time::Instant;
 /// A Raft learner can be promoted to voter when it is at most this many log entries behind. It
 /// receives the missing entries during the promotion.
 const MAX_PROMOTION_LAG: u64 = 16;
-/// How long a node must send heartbeats with a new store before its old Raft id is removed.
+/// A node with a new store must send heartbeats for this long. Only then is its old Raft id
+/// removed.
 const OLD_RAFT_ID_REMOVAL_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between two proposals that correct a member's identity.
 const IDENTITY_UPDATE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,8 +88,8 @@ fn next_member_to_remove(replica: &Replica, present: &[PeerView]) -> Option<Raft
                 && replica.lock_lease_core().last_grant_expiry_for(id.node()) <= replica.now.monotonic;
         }
         if id.node() == replica.raft_id.node() {
-            // This Raft id belonged to this node before it lost its store. The id can be removed,
-            // because this node is the leader and so already votes under its new id.
+            // This is the Raft id that this node had before losing its store. This node is the
+            // leader, so it already votes under its new id. The old id can therefore be removed.
             return true;
         }
         // The node has returned with a new store. Keep the old voter until the new id is a voter,

@@ -1,5 +1,5 @@
-//! The Raft state machine, which dispatches each event to the other core modules until none of them
-//! has work left.
+//! The Raft state machine. It dispatches each event to the other core modules, and runs them until
+//! no work is left.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -38,8 +38,8 @@ use crate::time::Instant;
 const SHUTDOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a proposed change that has not been applied yet is proposed again.
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of bits by which the ID of a discarded Raft log history is shifted left. A rejoining
-/// node combines the result with the ID of the new history to derive its new Raft id.
+/// A rejoining node derives its new Raft id from the IDs of its old and new Raft log histories. It
+/// shifts the old ID left by this many bits before combining the two.
 const OLD_TIMELINE_ID_SHIFT_BITS: u32 = 32;
 
 /// The state machine for Raft, ownership decisions and membership. See the [module
@@ -195,8 +195,8 @@ impl RaftCore {
         self.standalone_tracker.pair_status(&self.replica)
     }
 
-    /// Returns whether a node that is shutting down can exit, because it has nothing left that
-    /// another node could take over.
+    /// Returns whether this node can exit during shutdown. It can exit once it has nothing left to
+    /// hand over to another node.
     pub fn has_stepped_down(&self) -> bool {
         let (replica, lease_core) = (&self.replica, self.replica.lock_lease_core());
         let others = lease_core.peers().any(|p| {
@@ -226,14 +226,15 @@ impl RaftCore {
             return;
         }
         if self.replica.lock_lease_core().is_barred_from_voting() {
-            // Do not respond. A duplicate process with this node's id, or this node before it was
-            // restored from a backup, may already have voted differently.
+            // Do not respond, because a different vote may already have been cast under this node's
+            // id. A duplicate process may have cast it, or this node may have voted before a
+            // restore from backup.
             return;
         }
         if self.replica.lock_lease_core().must_ignore_raft_messages(RaftId(message.from)) {
-            // Ignore the message. Its sender has different timing settings, or belongs to another
-            // cluster that admitted this node while its store was still empty. Two unrelated Raft
-            // logs must never be mixed.
+            // Ignore the message, because the sender has different timing settings or belongs to
+            // another cluster. That cluster may have admitted this node while this node's store was
+            // still empty. Two unrelated Raft logs must never be mixed.
             return;
         }
         match message.get_msg_type() {
@@ -379,8 +380,8 @@ impl RaftCore {
         ticket
     }
 
-    /// Forces this node into standalone mode, at the request of an operator who knows that the
-    /// other nodes are off or permanently lost.
+    /// Forces this node into standalone mode at an operator's request. The operator must know that
+    /// the other nodes are off or permanently lost.
     ///
     /// # Errors
     /// Fails without changing anything if there are no other nodes, or if one of them still sends
@@ -459,9 +460,9 @@ impl RaftCore {
         self.ownership_director.observe_ownership(&self.replica.applied_state, self.replica.now.monotonic);
         loop {
             self.handle_role_change();
-            // A node that has discarded its Raft store in order to join another node must wait for
-            // that node's cluster. It must not create a new cluster together with a third node
-            // whose store is empty too.
+            // A node must wait for admission if it has discarded its Raft store to rejoin a
+            // cluster. A third node may have an empty store too, and the two must not create a new
+            // cluster.
             if self.is_store_empty()
                 && !self.standalone_tracker.is_waiting_to_rejoin_cluster
                 && self.bootstrap_node_election.should_create_cluster(&self.replica)
@@ -488,10 +489,9 @@ impl RaftCore {
         let immediate_messages = ready.take_messages();
         let log = &replica.raft.raft.raft_log;
         let is_on_disk = log.persisted == log.last_index() && ready.entries().is_empty();
-        // A candidate may send vote requests while its own vote is still being written, because it
-        // counts no responses until that write is done. Its log must already be on disk, though.
-        // Otherwise a process that restarts after a crash could receive votes for log entries that
-        // it has lost.
+        // A candidate may send vote requests before its own vote is on disk, because it counts
+        // responses only after that write. Its log must already be on disk, though. Otherwise it
+        // could lose log entries in a crash and still receive votes for them after the restart.
         let is_early = |m: &Message| is_on_disk && m.get_msg_type() == MessageType::MsgRequestVote;
         let (early, later) = ready.take_persisted_messages().into_iter().partition(is_early);
         let committed = ready.take_committed_entries();
@@ -658,10 +658,10 @@ impl RaftCore {
         let members: Vec<_> = members.filter(|(id, _)| configured.iter().all(|(c, _)| c != id)).collect();
         lease_core.set_permanent_peers(members.into_iter(), configured.into_iter());
         let voters: Vec<RaftId> = replica.voters().collect();
-        // Safety (promise rule): a node normally waits after startup before it votes, but the only
-        // member of a cluster need not. No other node can vote or hold a lease, because a member is
-        // removed only after its last lease has expired. A node in standalone mode must still wait,
-        // because its peer may have been active in the meantime.
+        // Safety (promise rule): a node normally waits after startup before voting, but the only
+        // member of a cluster can skip the wait. No other node can vote or hold a lease, because a
+        // member is removed only after its last lease has expired. A node in standalone mode must
+        // still wait, because its peer may have been active in the meantime.
         let solo = state.solo.is_some();
         // A restarted node with configured peers must also wait before it votes. Its store may be
         // an old copy, and other nodes may have joined and taken over its groups since that copy
@@ -905,8 +905,8 @@ impl RaftCore {
         self.replica.outputs.push_back(Output::StateChanged);
     }
 
-    /// Discards this node's Raft store and all state. The node whose Raft log is kept then admits
-    /// this node as a new member.
+    /// Discards this node's Raft store and all state. Another node keeps its Raft log and then
+    /// admits this node as a new member.
     fn discard_store_and_rejoin(&mut self) {
         let replica = &mut self.replica;
         let now = replica.now.monotonic;

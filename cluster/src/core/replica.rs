@@ -186,8 +186,8 @@ impl Replica {
     }
 
     /// Returns whether a received snapshot is still being written to disk. The node must not start
-    /// an election during that time. The log already starts after the snapshot, so `raft` would
-    /// search missing entries for configuration changes and panic.
+    /// an election during that time, because the entries before the snapshot are already gone.
+    /// `raft` would look for configuration changes in those entries and panic.
     pub(super) fn is_installing_snapshot(&self) -> bool {
         let log = &self.raft.raft.raft_log;
         log.applied + 1 < log.first_index()
@@ -244,7 +244,8 @@ impl Replica {
         }
     }
 
-    /// Reports the applied index to `raft`, limited to entries that are also on disk.
+    /// Reports the applied index to `raft`. The reported index never exceeds the last entry on
+    /// disk.
     pub(super) fn report_applied_index(&mut self) {
         let log = &self.raft.raft.raft_log;
         let index = self.applied_state.index.min(log.committed).min(log.persisted);
@@ -400,7 +401,7 @@ impl Replica {
         snapshot
     }
 
-    /// Switches to a new Raft id and a new log that is applied up to `applied`.
+    /// Switches to a new Raft id and a new log. `applied` is the index of the last applied entry.
     pub(super) fn restart_with_log(&mut self, me: RaftId, log: Log, applied: u64) {
         self.last_restored_index = log.last_entry_index();
         self.raft = new_raft(me, log, applied).expect("a Raft log without entries should be valid");
@@ -429,9 +430,9 @@ impl Replica {
         log.entries(low, high, None, GetEntriesContext::empty(false)).unwrap_or_default()
     }
 
-    /// Returns the cluster state that results from applying all log entries, including those that
-    /// may not be committed. A client that proposed an uncommitted entry gets an error that says
-    /// that its change may have been applied.
+    /// Returns the cluster state after applying all log entries, even possibly uncommitted ones.
+    /// The client that proposed an uncommitted entry receives an error. The error warns that the
+    /// change may have been applied.
     pub(super) fn state_with_unapplied_entries(&self) -> State {
         let mut state = State::clone(&self.applied_state);
         for entry in self.unapplied_entries() {

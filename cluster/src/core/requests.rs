@@ -46,8 +46,9 @@ impl PendingRequests {
         self.commands.len() >= MAX_PENDING_COMMANDS
     }
 
-    /// Records a command that was proposed at `index`. If the new log entry replaces a pending
-    /// command from an earlier term, returns that command's ticket.
+    /// Records a command that was proposed at `index`. The new log entry may replace a pending
+    /// command from an earlier term. In that case, this returns the request ID of the replaced
+    /// command.
     pub(super) fn record_proposal(
         &mut self,
         index: u64,
@@ -67,24 +68,24 @@ impl PendingRequests {
         self.commands.remove(&index).map(|proposed| (proposed.ticket, proposed.term == term))
     }
 
-    /// Removes and returns the tickets of commands up to `index`. A snapshot has replaced their
-    /// entries, so their results are unknown.
+    /// Removes the commands up to `index` and returns their request IDs. A snapshot has replaced
+    /// their log entries, so their results are unknown.
     pub(super) fn abandon_requests_up_to_index(&mut self, index: u64) -> Vec<PendingRequestId> {
         let rest = self.commands.split_off(&(index + 1));
         std::mem::replace(&mut self.commands, rest).into_values().map(|proposed| proposed.ticket).collect()
     }
 
-    /// Removes and returns the tickets of all commands after the log was replaced.
+    /// Removes all commands and returns their request IDs. Call this after the log was replaced.
     pub(super) fn abandon_commands(&mut self) -> Vec<PendingRequestId> {
         std::mem::take(&mut self.commands).into_values().map(|proposed| proposed.ticket).collect()
     }
 
-    /// Records a join request, and returns the ticket of any earlier one for the same node.
+    /// Records a join request. Returns the ID of any earlier join request for the same node.
     pub(super) fn record_join(&mut self, node: NodeId, ticket: PendingRequestId) -> Option<PendingRequestId> {
         self.join_requests.insert(node, ticket)
     }
 
-    /// Records a leave request, and returns the ticket of any earlier one for the same node.
+    /// Records a leave request. Returns the ID of any earlier leave request for the same node.
     pub(super) fn record_leave(
         &mut self,
         node: NodeId,
@@ -148,8 +149,8 @@ impl PendingRequests {
         Ok(())
     }
 
-    /// Validates and proposes a join request. A request that cannot succeed is rejected now,
-    /// because an accepted one waits for the node's first heartbeat.
+    /// Validates and proposes a join request. An accepted request waits for the node's first
+    /// heartbeat, so an impossible request must be rejected now.
     fn accept_join(
         &mut self,
         replica: &mut Replica,

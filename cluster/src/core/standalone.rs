@@ -1,6 +1,6 @@
-//! Standalone mode (`solo`): decides when one node of a two-node cluster without a witness
-//! continues without its peer, and how the peer rejoins afterwards. An operator can also force the
-//! last survivor of a larger cluster into this mode. [`crate::pair`] and `docs/internals/solo.md`
+//! Standalone mode (`solo`) lets one node of a two-node cluster without a witness continue alone;
+//! an operator can also force it on the last survivor of a larger cluster. This module decides when
+//! a node enters the mode and how its peer rejoins. [`crate::pair`] and `docs/internals/solo.md`
 //! give the reasoning.
 //!
 //! ```text
@@ -32,8 +32,8 @@ use crate::time::Instant;
 /// How long a peer must send heartbeats with an empty store before its old store is considered
 /// lost.
 const PEER_STORE_LOSS_TIMEOUT: Duration = Duration::from_millis(500);
-/// The delay before another attempt to save the configuration changes that this node will discard
-/// when it rejoins its peer.
+/// Before this node rejoins its peer, it saves the configuration changes that it will discard. A
+/// failed save is retried after this delay.
 const DISCARDED_CONFIG_SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of entering, resuming or leaving standalone mode.
@@ -58,9 +58,8 @@ pub(super) struct StandaloneTracker {
     /// Whether this node has discarded its store and has not joined a cluster since. The next write
     /// must then include its new Raft id.
     pub(super) is_waiting_to_rejoin_cluster: bool,
-    /// Before a node discards its Raft log, it saves the configuration changes that would be lost.
-    /// This field is `Ok` while that save is in progress, and holds the failure time in `Err` if it
-    /// failed.
+    /// Before discarding its Raft log, a node saves the configuration changes that would be lost.
+    /// `Ok` means that the save is in progress. `Err` holds the time at which the save failed.
     discarded_config_save_state: Option<Result<(), Instant>>,
 }
 
@@ -69,7 +68,7 @@ pub(super) struct StandaloneTracker {
 pub(super) enum StandaloneTransition {
     /// Enter standalone mode.
     Enter,
-    /// Discard this node's Raft store and join the node whose Raft log is kept.
+    /// Discard this node's Raft store and join the other node, which keeps its Raft log.
     Rejoin,
 }
 
@@ -84,9 +83,9 @@ impl StandaloneTracker {
         }
     }
 
-    /// Prepares to start the new log history `timeline`. The node sends no message or heartbeat for
-    /// it until the write `base_write` is on disk. Otherwise a crash and restart could produce two
-    /// different logs with the same timeline ID.
+    /// Prepares to start a new Raft log history with the ID `timeline`. The node sends no message
+    /// or heartbeat for that history until the write `base_write` is on disk. Otherwise a crash and
+    /// restart could produce two different logs with the same ID.
     pub(super) fn prepare_standalone_log_history(&mut self, timeline: u64, base_write: u64) {
         self.standalone_start_write_seq = base_write;
         self.no_other_host_claims_vips = true;
@@ -94,8 +93,8 @@ impl StandaloneTracker {
         self.pending_timeline = Some(timeline);
     }
 
-    /// Removes and returns the pending timeline if its first write is on disk. `persisted` is the
-    /// sequence number of the newest completed write.
+    /// Takes the ID of the pending Raft log history, once that history's first write is on disk.
+    /// `persisted` is the sequence number of the newest completed write.
     pub(super) fn take_persisted_log_history_id(&mut self, persisted: u64) -> Option<u64> {
         self.pending_timeline.take_if(|_| persisted >= self.standalone_start_write_seq)
     }
@@ -166,9 +165,10 @@ impl StandaloneTracker {
         Some(StandaloneTransition::Enter)
     }
 
-    /// Returns whether this process has restarted in standalone mode and must probe the service
-    /// network before it leads. The peer may have entered standalone mode in the meantime, and its
-    /// heartbeats may not get through, for example if the two nodes have different secrets.
+    /// Returns whether this node must probe the service network before it leads. This applies after
+    /// a restart in standalone mode, because the peer may have entered that mode in the meantime.
+    /// The peer's heartbeats may not get through, for example if the two nodes have different
+    /// secrets.
     pub(super) fn must_probe_before_resuming(&self, replica: &Replica) -> bool {
         let solo =
             replica.applied_state.solo.as_ref().is_some_and(|solo| solo.node == replica.raft_id.node());
@@ -225,8 +225,8 @@ impl StandaloneTracker {
             }
             _ => {}
         }
-        // If an operator forced the other node into standalone mode, the remaining nodes may have
-        // formed a majority and made changes without it.
+        // An operator may have forced one node into standalone mode. The remaining nodes may then
+        // have formed a majority and made their own changes.
         let others_may_have_changes =
             replica.conf_state.voters.len() > 2 && !replica.lock_lease_core().is_store_outdated();
         if replica.applied_state.solo.is_none() && !others_may_have_changes {
@@ -301,8 +301,8 @@ pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), Reques
     if !free || replica.pending_writes.has_failed() { Err(RequestError::Busy) } else { Ok(()) }
 }
 
-/// Starts a new timeline in the replica's state, with this node as the only voter. Returns the
-/// timeline and this node's new Raft id.
+/// Starts a new Raft log history (timeline) in the replica's state, with this node as the only
+/// voter. Returns the timeline ID and this node's new Raft id.
 ///
 /// The whole log is included. Every entry that a pair has committed is on both disks, even if this
 /// node does not know that it is committed.
@@ -323,9 +323,10 @@ pub(super) fn start_standalone_log_history(replica: &mut Replica, who: &str) -> 
     (timeline, me)
 }
 
-/// Returns whether this node should probe the service network to see if an unreachable peer still
-/// serves a VIP. The peer may legitimately do so until this node may vote again, so the probe waits
-/// until then. No probe is needed if the peer's process is known to have exited.
+/// Returns whether this node should probe the service network for VIPs that an unreachable peer
+/// still serves. The peer may legitimately serve them during this node's no-vote period, so the
+/// probe starts after that period. No probe is needed if the peer's process is known to have
+/// exited.
 fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
     let lease_core = replica.lock_lease_core();
     let unreachable_time = voter_unreachable_duration(replica, &lease_core, peer);
@@ -334,9 +335,9 @@ fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
         && !peer_has_exited(replica, &lease_core, peer)
 }
 
-/// Returns the only peer if this node may continue without it automatically. Under the policy
-/// `safety`, this requires that the peer has shut down cleanly, because a restarted peer cannot own
-/// a group without this node.
+/// Returns the only peer, if this node may automatically continue alone. Under the policy `safety`,
+/// the peer must have shut down cleanly. After a restart, such a peer cannot own a group without
+/// this node.
 fn peer_to_continue_without(replica: &Replica) -> Option<RaftId> {
     let peer = other_voter_of_pair(replica).filter(|_| !replica.pending_writes.has_failed())?;
     let may = match replica.config.two_node_partition_policy {
@@ -354,9 +355,9 @@ fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) 
         && lease_core.peer(peer.node()).is_some_and(|p| p.stepping_down)
 }
 
-/// Returns whether the peer's process is known to have exited recently. Even if the peer has
-/// restarted since, it cannot own a VIP group yet: until [`PEER_BOOT_TIMEOUT`] has passed, it needs
-/// this node's acknowledgements.
+/// Returns whether the peer's process is known to have exited recently. Even a restarted peer
+/// cannot own a VIP group yet. It needs this node's acknowledgements until [`PEER_BOOT_TIMEOUT`]
+/// has passed.
 fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
     let node = peer.node();
     lease_core.has_peer_process_exited(node)
@@ -386,9 +387,9 @@ fn voter_unreachable_duration(replica: &Replica, lease_core: &LeaseCore, peer: R
     }
 }
 
-/// Returns the nodes that this node would continue without in standalone mode, or the reason why
-/// standalone mode cannot be forced. Learners are included, because they may have changes that this
-/// node lacks.
+/// Returns the nodes that forced standalone mode would drop from the cluster. An error explains why
+/// the mode cannot be forced. Learners are included, because they may have changes that this node
+/// lacks.
 fn peers_dropped_by_forced_standalone(replica: &Replica) -> Result<Vec<RaftId>, String> {
     if replica.cluster_id == 0 {
         return Err("this node does not belong to a cluster yet".to_owned());

@@ -1,5 +1,6 @@
-//! Transfers leadership to the owner of all groups, or to any other node when the leader shuts down
-//! or leaves. This module implements the transfer rule of the safety argument in [`crate::lease`].
+//! Transfers leadership to the node that owns all groups. If the leader shuts down or leaves, any
+//! other node can be the target. This module implements the transfer rule of the safety argument in
+//! [`crate::lease`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,8 +52,8 @@ impl LeadershipTransfer {
         (self.target, self.disk_latency_probe) = (None, None);
     }
 
-    /// Returns whether this `MsgTimeoutNow` may be sent. The leader must first have chosen the
-    /// receiver as its successor for the message's term, a choice that it cannot undo.
+    /// Returns whether this `MsgTimeoutNow` may be sent. The leader must already have chosen the
+    /// receiver as its successor in the message's term. That choice cannot be undone.
     pub(super) fn may_send_transfer_message(&self, message: &Message) -> bool {
         self.last_sent_transfer_message.is_some_and(|h| (h.term, h.target) == (message.term, message.to))
     }
@@ -169,9 +170,9 @@ impl LeadershipTransfer {
         false
     }
 
-    /// Returns `MsgTimeoutNow` to resend once per heartbeat interval, in case the datagram was
-    /// lost. If the target is unreachable or has not taken over within the maximum election
-    /// timeout, this node steps down instead, and a normal election follows.
+    /// Returns the `MsgTimeoutNow` to resend once per heartbeat interval, in case the datagram was
+    /// lost. This node steps down instead if the target is unreachable or has not taken over within
+    /// the maximum election timeout. A normal election then follows.
     pub(super) fn transfer_message_to_resend(&self, replica: &mut Replica) -> Option<Message> {
         let now = replica.now.monotonic;
         let h = self

@@ -12,23 +12,24 @@ use crate::rules::SafetyRule;
 use crate::state::{GroupState, State};
 use crate::time::Instant;
 
-/// The maximum time for which an owner's failed health checks are held back while another balancer
-/// reaches the backends. With the default check settings, the group moves within this time.
+/// An owner's health checks may fail while another balancer still reaches the backends. The leader
+/// holds back such failures for at most this time. With the default check settings, the group moves
+/// within this time.
 const MAX_BACKEND_DOWN_DELAY: Duration = Duration::from_secs(4);
 
 /// The leader's record of the owners that are less ready than another balancer.
 #[derive(Debug, Default)]
 pub(super) struct ReadinessOwnerSelector {
     less_ready_owners: BTreeMap<GroupId, LessReadyOwner>,
-    /// The VIP groups whose owner reaches fewer backends than another candidate. Each value holds
-    /// the ownership epoch and the time at which the owner began to reach fewer.
+    /// The VIP groups whose owner reaches fewer backends than another candidate does. Each value
+    /// holds the ownership epoch and the time at which this condition began.
     suspect_health_checks: BTreeMap<GroupId, (u64, Instant)>,
     /// For each VIP group, the drained nodes that were candidates when the leader last selected its
     /// owner.
     drained_candidates: BTreeMap<GroupId, Vec<NodeId>>,
 }
 
-/// A group's owner that is clearly less ready to serve the group than another candidate.
+/// An owner that is clearly less ready than another candidate to serve its group.
 #[derive(Clone, Copy, Debug)]
 struct LessReadyOwner {
     ownership_epoch: u64,
@@ -61,8 +62,8 @@ impl CandidateWithReadiness {
         CandidateWithReadiness { candidate, readiness, reports_readiness: reported.is_some() }
     }
 
-    /// Returns whether this node should replace `other` as the owner. It must be able to serve more
-    /// services for certain, and must have recent forwarding tables.
+    /// Returns whether this node should replace `other` as the owner. This node must have recent
+    /// forwarding tables, and it must be certain to serve more services than `other`.
     fn is_clearly_more_ready_than(&self, other: &CandidateWithReadiness) -> bool {
         self.candidate.has_recent_forwarding_tables
             && self.readiness.zip(other.readiness).is_some_and(|(a, b)| a.is_clearly_better_than(&b))
@@ -78,9 +79,9 @@ impl CandidateWithReadiness {
     }
 }
 
-/// Returns whether to skip `standby` when selecting an owner. A standby is skipped if it failed the
-/// last time that it served the group and another candidate did not. A switchover or preemption can
-/// still select it.
+/// Returns whether owner selection skips `standby`. A standby is skipped if its last attempt to
+/// serve the group failed and another candidate has no such failure. A switchover or preemption can
+/// still select the standby.
 fn is_skipped_after_owner_failure(
     standby: &CandidateWithReadiness,
     candidates: &[CandidateWithReadiness],
@@ -111,9 +112,9 @@ fn is_skipped_after_owner_failure(
 }
 
 impl ReadinessOwnerSelector {
-    /// Removes each candidate for which a clearly more ready candidate exists, and returns the
-    /// rest. The owner is removed only after its [failover delay](GroupReadiness::failover_delay).
-    /// A `drained` node is added if it is clearly more ready than all `candidates`.
+    /// Returns the candidates, except those that are clearly less ready than another. The owner is
+    /// removed only after its [failover delay](GroupReadiness::failover_delay). A `drained` node is
+    /// added if it is clearly more ready than all `candidates`.
     pub(super) fn best_candidates(
         &mut self,
         group: &GroupState,
@@ -228,14 +229,14 @@ impl ReadinessOwnerSelector {
         }
     }
 
-    /// Returns the readiness signals that fail on the group's owner, if the owner is being replaced
-    /// because of them.
+    /// Returns the readiness conditions that the group's owner fails, if they are the reason for
+    /// its replacement.
     pub(super) fn replacement_reason(&self, group: &GroupState) -> Option<ReadinessSignals> {
         self.less_ready_owners.get(&group.id).filter(|o| o.must_be_replaced).map(|o| o.failing_signals)
     }
 
-    /// Returns the groups that may be about to move because their owner has lost its path to the
-    /// backends, each with that owner.
+    /// Returns the (group, owner) pairs in which the owner has lost its path to the backends. These
+    /// groups may be about to move.
     pub(super) fn suspect_health_checks(&self, state: &State, now: Instant) -> BTreeSet<(GroupId, NodeId)> {
         let recent = self
             .suspect_health_checks

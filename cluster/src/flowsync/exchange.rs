@@ -20,7 +20,7 @@ const MAX_PEERS: usize = crate::state::MAX_MEMBERS;
 
 /// A new encryption session from a peer is accepted only after the current session has been silent
 /// for this long. This guards against late datagrams from the peer's previous process. If a very
-/// late datagram does displace the current session, that session is soon restored and receives a
+/// late datagram still displaces the valid session, the valid session is soon restored and gets a
 /// full sync.
 const PEER_SESSION_REPLACE_DELAY: Duration = Duration::from_millis(100);
 
@@ -40,9 +40,8 @@ pub struct FlowSyncStateMachine {
     /// interpreted with these tables.
     installed_tables_log_index: u64,
     next_full_sync_tag: u32,
-    /// Each full sync to a peer has a generation number. This is the highest one that was used for
-    /// a peer that has since been removed. New numbers start above it, because a peer that rejoins
-    /// may remember the old number.
+    /// The highest full sync generation number of any removed peer. New generation numbers start
+    /// above this value, because a rejoining peer may remember its old number.
     removed_peers_max_sync_generation: u64,
     /// For each VIP group, the newest ownership epoch and the node that sends the group's flows in
     /// that epoch. The map stays small: it holds only the groups that a peer currently sends or
@@ -67,7 +66,8 @@ struct FlowSyncPeerState {
     report_sent_at: Option<Instant>,
     sender: FlowSender,
     receiver: FlowReceiver,
-    /// The VIP groups whose full sync ends with the batch of flow changes that is being applied.
+    /// The VIP groups whose full sync is complete once the current batch of flow changes has been
+    /// applied.
     groups_finishing_full_sync: Vec<GroupOwnership>,
 }
 
@@ -117,8 +117,8 @@ pub struct ReceivedChanges {
 pub enum SyncStep {
     /// Apply these changes to the flow table.
     ApplyChanges(Vec<Change>),
-    /// The full sync is complete. Remove the flows of these groups that it did not include, which
-    /// are those without the current `full_sync_tag`.
+    /// The full sync is complete. Remove the stale flows of these groups. A flow is stale if it
+    /// lacks the current `full_sync_tag`.
     RemoveStaleFlows(Vec<GroupId>),
 }
 
@@ -141,8 +141,8 @@ pub struct PeerStatus {
 }
 
 /// A marker for waiting until earlier flow changes have been replicated. It records how many
-/// changes were queued for each synchronised peer, and is reached when the peers have applied them
-/// all.
+/// changes were queued for each synchronised peer. The wait ends when the peers have applied all of
+/// those changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SyncBarrier(Vec<(NodeId, u64, u64)>);
 
@@ -389,9 +389,10 @@ impl FlowSyncStateMachine {
                 link.groups_finishing_full_sync =
                     scope.iter().filter(|o| !stale.contains(&o.group)).copied().collect();
             }
-            // Accept flow changes from the previous owner. It keeps forwarding for a grace period
-            // after a handover, and the replies to its new flows pass through this node. While this
-            // node holds the lease, its data path adds those flows and ignores removals.
+            // Accept flow changes from the previous owner, which keeps forwarding for a grace
+            // period after a handover. Replies to the previous owner's new flows pass through this
+            // node. While this node holds the lease, the local data path adds those flows and
+            // ignores removals.
             stale.retain(|group| !self.owned_groups.iter().any(|o| o.group == *group));
             return Some(ReceivedChanges {
                 peer,
@@ -539,9 +540,9 @@ impl FlowSyncPeerState {
         self.next_report_at = self.next_report_at.min(earliest.max(now));
     }
 
-    /// Returns whether the peer has restarted: its latest report came from a process that has not
-    /// completed the handshake. The new process has none of the flows that the previous process
-    /// acknowledged.
+    /// Returns whether the peer has restarted. This is the case if the sender of the latest report
+    /// has not completed the handshake. The new process has none of the flows that the previous
+    /// process acknowledged.
     fn has_restarted(&self) -> bool {
         self.last_reported_session_id != self.confirmed_session_id
     }
@@ -558,13 +559,13 @@ impl FlowSyncPeerState {
     }
 }
 
-/// Returns the associated data of a report, which binds it to the receiving node.
+/// Returns the associated data of a report. This data binds the report to the receiving node.
 pub fn ack_report_associated_data(to: NodeId) -> Vec<u8> {
     to.0.to_be_bytes().to_vec()
 }
 
-/// Returns the associated data of a data datagram, which binds it to the receiving node and its
-/// session.
+/// Returns the associated data of a flow datagram. This data binds the datagram to the receiving
+/// node and to that node's session.
 pub fn flow_datagram_associated_data(to: NodeId, session: SessionId) -> Vec<u8> {
     [&to.0.to_be_bytes()[..], &session.0].concat()
 }

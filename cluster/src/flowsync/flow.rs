@@ -26,8 +26,8 @@ pub struct FlowSyncRecord {
     pub flow_state: u8,
 }
 
-/// The backend-side key of a full NAT flow. It encodes in fewer bytes than [`FlowSyncKey`], which
-/// contains a different address for each client.
+/// The backend-side key of a full NAT flow. Its encoding is shorter than that of [`FlowSyncKey`],
+/// because `FlowSyncKey` contains a different address for each client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SnatBinding {
     pub service: ServiceId,

@@ -22,10 +22,10 @@ pub(super) const FULL_SYNC_QUEUE_THRESHOLD: usize = 4096;
 /// cannot route a backend's reply until the client sends another packet, and a client that is
 /// waiting for the reply sends none.
 pub const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// The batching delay for flow changes that a standby needs in order to take over
-/// ([`super::SyncUrgency::Urgent`]). At 1,000 new connections per second, several changes still
-/// share a datagram. A longer delay would break more connections when the owner fails before it has
-/// sent their changes.
+/// The batching delay for urgent flow changes ([`super::SyncUrgency::Urgent`]), which a standby
+/// needs for a takeover. At 1,000 new connections per second, several changes still share a
+/// datagram. A longer delay would leave more changes unsent when the owner fails, and so break more
+/// connections.
 pub const URGENT_BATCH_DELAY: Duration = Duration::from_micros(200);
 /// An acknowledgement is delayed by at most this time, or until [`DATAGRAMS_PER_ACK`] datagrams
 /// have arrived.

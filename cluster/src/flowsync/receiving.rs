@@ -48,8 +48,8 @@ impl FlowReceiver {
     }
 
     /// Returns the next flow sync datagram to apply. A datagram waits while the installed
-    /// forwarding tables are older than the sender's, or while `blocked` is true for its groups.
-    /// When a full sync starts, `mark` allocates the tag for its flows.
+    /// forwarding tables are older than the sender's, or while `blocked` is true for the datagram's
+    /// groups. At the start of a full sync, `mark` allocates the tag for the received flows.
     pub(super) fn next_datagram(
         &mut self,
         installed: u64,
@@ -88,8 +88,8 @@ impl FlowReceiver {
         self.full_sync_complete
     }
 
-    /// Returns whether the next datagram has arrived and needs no forwarding tables newer than log
-    /// index `installed`.
+    /// Returns whether the next datagram has arrived and can be applied. `installed` is the log
+    /// index of the local forwarding tables, which must not be older than the sender's.
     pub(super) fn has_datagram_ready_to_apply(&self, installed: u64) -> bool {
         self.reorder_buffer.get(&self.next_seq).is_some_and(|data| data.sender_tables_log_index <= installed)
     }

@@ -35,8 +35,9 @@ pub(super) struct FlowSender {
     queued_change_count: u64,
     sent_change_count: u64,
     peer_applied_change_count: u64,
-    /// The full sync is complete when `sent_change_count` reaches this value. It is `None` until
-    /// the value is known, and again after the last datagram of the full sync has been sent.
+    /// The full sync is complete when `sent_change_count` reaches this value. The field is `None`
+    /// until the value is known. It returns to `None` after the last datagram of the full sync has
+    /// been sent.
     change_count_at_full_sync_end: Option<u64>,
     in_flight_datagrams: VecDeque<InFlightDatagram>,
     next_seq: u64,

@@ -299,8 +299,8 @@ fn standby_receives_changes_within_milliseconds() {
     assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(0));
 }
 
-/// Regression test from the simulator: a peer that was removed and added again remembered a higher
-/// stream generation than the one that the sender then used.
+/// Regression test from the simulator: a peer was removed and added again. It remembered its old
+/// stream generation, but the sender restarted with a lower one.
 #[test]
 fn peer_that_rejoins_gets_a_full_sync() {
     let mut w = FlowSyncSimulation::new(4, 2);
@@ -321,8 +321,8 @@ fn peer_that_rejoins_gets_a_full_sync() {
     assert!(w.tables_match() && w.peer_status(0, 2).caught_up);
 }
 
-/// Regression test from the simulator: datagrams from a peer's previous process were acknowledged
-/// to its new process.
+/// Regression test from the simulator: a peer restarted, and its new process received
+/// acknowledgements for datagrams from the previous process.
 #[test]
 fn restarted_owner_ignores_acks_for_its_previous_process() {
     // The bug appears only if the previous process reported recently, so try many restart times.
@@ -374,9 +374,9 @@ fn previous_owner_cannot_remove_flows_sent_by_new_owner() {
     assert_eq!(all_flows(&w.nodes[2].flow_table), right);
 }
 
-/// Regression test from the simulator: a node deferred flow changes from the previous owner while
-/// it forwarded. When it applied them later, they removed flows that it had tracked in the
-/// meantime.
+/// Regression test from the simulator: while a node was forwarding, it deferred flow changes from
+/// the previous owner. It applied the changes later, and so removed flows that it had tracked in
+/// the meantime.
 #[test]
 fn previous_owner_cannot_remove_flows_created_by_new_owner() {
     let mut w = FlowSyncSimulation::new(4, 2);
@@ -394,8 +394,8 @@ fn previous_owner_cannot_remove_flows_created_by_new_owner() {
     assert_eq!(all_flows(&w.nodes[1].flow_table), both);
 }
 
-/// The previous owner forwards during its grace period, and replies to its flows pass through the
-/// new owner.
+/// The previous owner keeps forwarding during its grace period. Replies to the previous owner's
+/// flows pass through the new owner.
 #[test]
 fn new_owner_receives_flows_created_during_grace_period() {
     let mut w = FlowSyncSimulation::new(6, 2);
@@ -682,8 +682,8 @@ fn both_standbys_receive_the_flows_of_the_owner() {
     assert!(w.tables_match() && all_flows(&w.nodes[2].flow_table) == all_flows(&w.nodes[0].flow_table));
 }
 
-/// In an `all_active` group, every balancer must be able to keep the flows of a failed balancer on
-/// their backends.
+/// In an `all_active` group, every balancer must be able to take over a failed balancer's flows.
+/// Each flow must keep its backend.
 #[test]
 fn all_active_balancers_share_all_flows() {
     let mut w = FlowSyncSimulation::new(7, 4);
@@ -754,8 +754,8 @@ fn arbitrary_simulation_steps() -> impl Strategy<Value = Vec<SimulationStep>> {
     prop::collection::vec(op, 1..120)
 }
 
-/// Regression test from the property test below: a late report from a node's previous process made
-/// its peer forget the current flow sync stream. Both nodes then waited for each other.
+/// Regression test from the property test below: a peer received a late report from a node's
+/// previous process and forgot the current flow sync stream. Both nodes then waited for each other.
 #[test]
 fn sync_recovers_from_late_report_of_previous_process() {
     let mut w = FlowSyncSimulation::new(12, 2);
@@ -791,8 +791,8 @@ fn sync_recovers_from_late_report_of_previous_process() {
     }
 }
 
-/// A peer that loses its flow sync state without restarting reveals the loss in its
-/// acknowledgements.
+/// A peer may lose its flow sync state without restarting. Its acknowledgements then reveal the
+/// loss.
 #[test]
 fn peer_that_lost_the_stream_gets_a_full_sync() {
     let mut w = FlowSyncSimulation::new(13, 2);
@@ -821,8 +821,8 @@ fn peer_that_lost_the_stream_gets_a_full_sync() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// After any loss, duplication, reordering and restarts, the standby's table equals the owner's
-    /// once the network recovers. It never mixes the flows of two processes.
+    /// Once the network recovers, the standby's table equals the owner's, despite any loss,
+    /// duplication, reordering and restarts. The table never mixes the flows of two processes.
     #[test]
     fn standby_converges_to_the_flow_table_of_the_owner(seed: u64, ops in arbitrary_simulation_steps()) {
         let mut w = FlowSyncSimulation::new(seed, 2);

@@ -60,8 +60,8 @@ const DESTINATION_PORT_MARKER: u8 = flag::FLOW_REMOVED | flag::HAS_SNAT | flag::
 
 /// The flags of an encoded change.
 mod flag {
-    /// The flow was removed. A removal is encoded without the fields that follow the client port.
-    /// If [`HAS_SNAT`] is set, it omits the client and flow state fields instead.
+    /// The flow was removed. A removal omits all fields after the client port. If [`HAS_SNAT`] is
+    /// set, the removal omits the client and flow state fields instead.
     pub const FLOW_REMOVED: u8 = 1;
     pub const SAME_SERVICE_AS_PREVIOUS: u8 = 1 << 1;
     pub const SAME_CLIENT_AS_PREVIOUS: u8 = 1 << 2;

@@ -55,8 +55,8 @@ pub(super) struct AllActiveGroups {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ForwardingPhase {
-    /// The node does not forward yet. The value is set once the node waits only for its forwarding
-    /// tables and the other balancers' flows. It holds the start time of that wait and the Raft log
+    /// The node does not forward yet. The value is `Some` once only the forwarding tables and the
+    /// other balancers' flows are missing. It holds the start time of that wait and the Raft log
     /// index that the tables must reach.
     Waiting(Option<(Instant, u64)>),
     Forwarding,
@@ -70,7 +70,7 @@ impl Default for ForwardingPhase {
     }
 }
 
-/// The deadlines until which a node forwards for a group and has routes to its VIPs.
+/// A node's two deadlines for a group: one for forwarding and one for the routes to the VIPs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ForwardingDeadlines {
     forward_until: Instant,
@@ -106,7 +106,7 @@ impl AllActiveGroups {
         self.groups = groups.map(|g| (g, before.get(&g).copied().unwrap_or(applied))).collect();
     }
 
-    /// Extends the time for which this node counts as connected to the leader to `until`.
+    /// Extends this node's contact with the leader, so that the contact expires at `until`.
     pub(super) fn extend_leader_contact(&mut self, until: Instant) {
         self.leader_contact_until = self.leader_contact_until.max(Some(until));
     }
@@ -302,9 +302,9 @@ mod tests {
         a
     }
 
-    /// Returns the state of a node that forwards for an `all_active` group. Its contact with the
-    /// leader expires at 200 ms, and forwarding expires 2.72 s later. Its routes are valid for 160
-    /// ms.
+    /// Returns the state of a node that forwards for an `all_active` group. The node's contact with
+    /// the leader expires at 200 ms, and forwarding expires 2.72 s later. The routes are valid for
+    /// 160 ms.
     fn forwarding_groups() -> AllActiveGroups {
         let mut a = groups_waiting_to_forward();
         assert_eq!(

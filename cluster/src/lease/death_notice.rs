@@ -51,8 +51,8 @@ pub struct DeathNotice {
     pub instance_id: u64,
     /// Id of the cluster that the node's store belonged to, or 0 if the store was empty.
     pub cluster_id: u64,
-    /// All leases that the exited process granted to other nodes expire by this time. The time is
-    /// on the clock of that process's machine.
+    /// The latest expiry time of the leases that the exited process granted to other nodes. The
+    /// time refers to the clock of the machine that ran the process.
     pub granted_leases_expire_at: Instant,
 }
 
@@ -94,8 +94,8 @@ impl DeathNotice {
 pub(super) struct ExitNoticePublisher {
     /// The death notice that was most recently published to shared memory.
     published_notice: Option<PreparedDeathNotice>,
-    /// The time on this node's clock by which every lease that this process has granted to another
-    /// node has expired.
+    /// The latest expiry time of the leases that this process has granted to other nodes. The time
+    /// refers to this node's clock.
     granted_leases_expire_at: Instant,
 }
 
