@@ -1,4 +1,5 @@
-//! Policies and timeouts for standalone mode (`solo`) in a pair of balancers without a witness.
+//! Policies and timeouts for standalone mode (`solo`). They apply to a pair of balancers that has
+//! no witness.
 //!
 //! No algorithm can distinguish a dead peer from a network partition. Under [`PairPolicy::Safety`],
 //! the survivor waits for an operator. Under [`PairPolicy::Availability`], it enters standalone
@@ -35,10 +36,10 @@ use crate::timing::Timing;
 /// How long a new process waits for its peer's first heartbeat. Machines that are powered on
 /// together can finish booting several seconds apart.
 pub const PEER_BOOT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long after a peer's last heartbeat the notification of its exit stays valid. During this
-/// time, the surviving node can take over without probing the service network. The time is shorter
-/// than [`PEER_BOOT_TIMEOUT`], so a restarted peer cannot own a group yet, and a very late
-/// notification is harmless.
+/// The notification of a peer's exit stays valid for this long after the peer's last heartbeat.
+/// During this time, the surviving node can take over without probing the service network. The time
+/// is shorter than [`PEER_BOOT_TIMEOUT`], so a restarted peer cannot own a group yet and a very
+/// late notification is harmless.
 pub const DEATH_NOTICE_VALIDITY: Duration = Duration::from_millis(2500);
 /// Maximum age of a probe result on which a decision may be based.
 pub const MAX_NETWORK_PROBE_AGE: Duration = Duration::from_secs(1);
@@ -58,7 +59,8 @@ pub enum PairPolicy {
     Safety,
 }
 
-/// The result of probing the service network for the gateway and for the cluster's addresses.
+/// The result of a probe of the service network. The probe checks whether the gateway responds and
+/// whether another host answers for the cluster's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbeResult {
     /// The time just before the first request was sent.
@@ -73,8 +75,8 @@ pub struct ProbeResult {
     pub claimed_address: Option<IpAddr>,
 }
 
-/// The configuration changes that a node would lose when it abandons its log history (timeline)
-/// after a partition. They are saved for the operator.
+/// A node may have to abandon its log history (timeline) after a partition. These are the
+/// configuration changes that it would lose. They are saved for the operator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OrphanedChanges {
     /// The ID of the log history (timeline) that is being abandoned.
@@ -104,17 +106,17 @@ pub fn network_probe_delay(timing: &Timing) -> Duration {
     timing.min_election_timeout
 }
 
-/// Returns how long a probe of the service network waits for responses. The probe lasts until the
-/// peer loss timeout expires, clamped to a minimum and a maximum duration.
+/// Returns how long a probe of the service network waits for responses. The probe normally lasts
+/// until the peer loss timeout expires. Its duration is clamped to a minimum and a maximum.
 pub fn network_probe_duration(timing: &Timing) -> Duration {
     (peer_loss_timeout(timing).saturating_sub(network_probe_delay(timing)))
         .clamp(MIN_PROBE_DURATION, MAX_PROBE_DURATION)
 }
 
-/// Returns the next Raft term after `term` that is reserved for this node to enter standalone mode.
-/// Terms are assigned round robin, so no two nodes get the same term. `place` is the node's
-/// zero-based rank by id among `nodes` voters. In a pair, the node with the lower id gets the even
-/// terms.
+/// Returns the first Raft term after `term` in which this node may enter standalone mode. Terms are
+/// assigned round robin, so no two nodes get the same term; in a pair, the node with the lower id
+/// gets the even terms. The parameter `place` is the node's zero-based rank by id, and `nodes` is
+/// the number of voters.
 pub fn next_standalone_raft_term(term: u64, place: u64, nodes: u64) -> u64 {
     // Round the cycle length up to an even number. A node in standalone mode must use either only
     // even or only odd Raft terms.

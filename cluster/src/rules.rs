@@ -1,5 +1,5 @@
-//! Names the rules of the lease protocol, so that the simulation can disable each one and verify
-//! that it detects the resulting violation. [`crate::lease`] gives the safety argument.
+//! Names the rules of the lease protocol. The simulation disables each rule in turn and verifies
+//! that its checks detect the resulting violation. [`crate::lease`] gives the safety argument.
 
 /// A protocol rule that the simulation can disable. Most of the rules prevent a group from having
 /// two owners.
@@ -18,8 +18,8 @@ pub enum SafetyRule {
     GrantWithinLease,
     /// A group is reassigned only after its owner has released it or its last lease has expired.
     ReleaseFirst,
-    /// Before a leadership transfer, the leader stops granting leases to all nodes except the
-    /// target for the rest of the term.
+    /// Before a leadership transfer, the leader restricts its lease grants to the transfer's
+    /// target. The restriction lasts for the rest of the term.
     RetireFirst,
     /// A lease is activated only after the data path has installed the forwarding tables for the
     /// assignment.
@@ -34,16 +34,16 @@ pub enum SafetyRule {
     /// The notification that a process has exited applies only to that process, and never to a
     /// restarted process of the same node.
     OneProcess,
-    /// After a notification that the leader's process has exited, voters may vote early only if all
-    /// leases that the leader granted to other nodes have expired.
+    /// Voters may vote early after they learn that the leader's process has exited. However, all of
+    /// that leader's grants to other nodes must have expired first.
     NothingGranted,
     /// A machine that was paused together with its clock ends its leases when a peer's clock
     /// reveals the pause.
     PausedClock,
     /// A node forwards for `all_active` groups only while it has had recent contact with a leader.
     ActiveContact,
-    /// A node starts forwarding for `all_active` groups only after it has the flows of the
-    /// balancers that already forward.
+    /// A node starts forwarding for `all_active` groups only after it has copied the tracked
+    /// connections from the active balancers.
     ActiveFlows,
     /// For an `all_active` group, each balancer receives the flows of every other balancer.
     FlowsOfAll,

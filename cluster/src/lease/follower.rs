@@ -12,7 +12,7 @@ use crate::time::Instant;
 #[derive(Debug)]
 pub(super) struct FollowerState {
     pub(super) started_at: Instant,
-    /// The lowest term whose leader's heartbeats are still accepted and acknowledged.
+    /// This node accepts and acknowledges leader heartbeats only from this term or a later one.
     pub(super) min_accepted_term: u64,
     /// The arrival time of the newest accepted leader heartbeat. This node's promise not to vote
     /// starts at this time.
@@ -25,8 +25,8 @@ pub(super) struct FollowerState {
     pub(super) leader_death: Option<LeaderDeath>,
     /// The highest term in which this node has seen a leader, including itself.
     pub(super) last_election_term: u64,
-    /// The time at which this node's last leader lease expires. The node does not vote before that
-    /// time.
+    /// The expiry time of the last lease that this node held as the leader. The node does not vote
+    /// before that time.
     pub(super) own_lease_expires_at: Instant,
     /// Whether this is the only node that can hold a lease or vote. Such a node skips the usual
     /// voting delay after startup.
@@ -98,8 +98,8 @@ impl FollowerState {
         changes
     }
 
-    /// Returns the earliest time at which this node may vote or campaign. `promise_duration` is the
-    /// minimum election timeout.
+    /// Returns the earliest time at which this node may vote or start an election. The parameter
+    /// `promise_duration` is the minimum election timeout.
     ///
     /// Safety (promise rule): this is the latest of three times. They are the end of any promise
     /// that the previous process may have made, the end of the promise for the newest leader
@@ -121,9 +121,9 @@ impl FollowerState {
         self.leader_heartbeat_at.filter(|_| !self.leader_death.is_some_and(|b| b.granted_leases_expired))
     }
 
-    /// Handles the notification that process `instance` has exited. All leases that the process
-    /// granted to other nodes expire by `granted_until` on its own clock. Returns whether that
-    /// process was the leader.
+    /// Handles the notification that process `instance` has exited. That process's grants to other
+    /// nodes all expire by `granted_until`, a time on the exited process's clock. Returns whether
+    /// that process was the leader.
     ///
     /// Safety (death notice): the promise is cancelled only if the newest accepted heartbeat was
     /// sent after `granted_until`, which proves that those grants have expired.

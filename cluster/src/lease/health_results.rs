@@ -34,9 +34,8 @@ impl HealthCheckResults {
         self.compare_with_replicated_state(id)
     }
 
-    /// Applies changed replicated health states, where `None` means that the backend was removed.
-    /// Returns `true` if any of these states now differs from the local health check result and did
-    /// not differ before.
+    /// Applies changes to the replicated health states. `None` marks a removed backend. Returns
+    /// `true` if a change creates a new difference from a local health check result.
     pub(super) fn apply_replicated_states(&mut self, changed: Vec<(BackendId, Option<Health>)>) -> bool {
         let mut differs = false;
         for (id, verdict) in changed {

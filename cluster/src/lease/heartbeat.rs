@@ -21,15 +21,16 @@ use crate::timing::Timing;
 pub const HEARTBEAT_MAX_BYTES: usize = 1200;
 /// Maximum number of health check results in one heartbeat.
 pub const MAX_HEALTH_CHECK_RESULTS: usize = 32;
-/// Maximum number of groups in each list of a heartbeat, which is the most that a cluster can have.
+/// Maximum number of groups in each list of a heartbeat. It equals the maximum number of groups in
+/// a cluster.
 pub const MAX_GROUPS_PER_LIST: usize = crate::state::MAX_GROUPS;
 /// Maximum number of synchronised standbys that one heartbeat can list. This is enough for all
 /// members.
 const MAX_SYNCED_STANDBYS: usize = crate::state::MAX_MEMBERS;
 /// Names, versions and reasons are truncated to this many bytes.
 const MAX_TEXT_FIELD_BYTES: usize = 64;
-/// The number of bytes that are kept free in a heartbeat for one health check result. The readiness
-/// report is omitted if it does not fit into the remaining space.
+/// Each heartbeat reserves this many bytes for one health check result. The sender omits its
+/// readiness report if the remaining space is too small.
 const CHECK_RESULT_RESERVED_BYTES: usize = MAX_TEXT_FIELD_BYTES + 24;
 
 /// A heartbeat: the small periodic datagram that carries liveness, lease grants and node status.
@@ -51,9 +52,8 @@ pub struct Heartbeat {
     pub is_leader: bool,
     /// The leader that the sender follows, or the sender itself if it leads.
     pub leader: Option<RaftId>,
-    /// The acknowledgement of the latest heartbeat that the sender accepted from the receiver as
-    /// its leader. An acknowledgement with term 0 only confirms receipt and does not extend the
-    /// leader's lease.
+    /// Acknowledges the latest heartbeat that the sender accepted from its leader, the receiver. An
+    /// acknowledgement with term 0 only confirms receipt and does not extend the leader's lease.
     pub ack: Option<HeartbeatAck>,
     /// The sender's name, role and address. Its node id is encoded in `from`.
     pub identity: Arc<NodeIdentity>,
@@ -72,8 +72,8 @@ pub struct Heartbeat {
     /// The node that the sender has chosen to create the cluster. It is set only while the sender's
     /// store is empty.
     pub chosen_founder_node: Option<NodeId>,
-    /// The time at which the receiver's contact with the leader expires unless it is renewed. All
-    /// leases in `lease_grants` expire at the same time. Only a leader sets this field.
+    /// The receiver counts as in contact with the leader until this deadline. All leases in
+    /// `lease_grants` expire at the same time. Only a leader sets this field.
     pub leader_contact_deadline: Option<LeaderContactDeadline>,
     /// The VIP groups for which the receiver may hold a lease until `leader_contact_deadline`.
     pub lease_grants: Vec<GroupOwnership>,
@@ -86,26 +86,27 @@ pub struct Heartbeat {
     pub held_leases: Vec<(GroupOwnership, Duration)>,
     /// The sender's health check results that differ from the replicated health states.
     pub health_check_results: Vec<HealthObservation>,
-    /// Nodes that have the tracked connections of the sender's groups, or `None` if the sender does
-    /// not send them.
+    /// The nodes that hold a copy of the sender's tracked connections. It is `None` if the sender
+    /// does not replicate its connections.
     pub synced_standbys: Option<Vec<NodeId>>,
-    /// The VIP groups for which the sender has a full copy of the owner's tracked connections. The
-    /// owner is the one recorded at Raft log index `applied_index`. A leader leaves this list
-    /// empty.
+    /// The VIP groups for which the sender has a full copy of the owner's tracked connections.
+    /// "Owner" means each group's owner as of Raft log index `applied_index`. A leader leaves this
+    /// list empty.
     pub groups_with_synced_flows: Vec<GroupId>,
     /// The ID of the sender's log history (timeline), which changes in standalone mode; see
     /// [`crate::pair`].
     pub log_timeline_id: u64,
-    /// Echoes the receiver's newest heartbeat if the Raft logs of the two nodes have diverged in
-    /// standalone mode. A node discards its log only after an echo has proved that its heartbeats
-    /// reach the other node.
+    /// Echoes the receiver's newest heartbeat if the two nodes' Raft logs have diverged in
+    /// standalone mode. The echo proves that the receiver's heartbeats reach the sender. A node
+    /// discards its log only after it has this proof.
     pub diverged_log_heartbeat_ack: Option<HeartbeatAck>,
     /// The newest command and state format that the sender can decode.
     pub max_format_version: u8,
     /// Sequence number of the newest write on the sender's disk, or 0 if it is not reported.
     pub store_write_count: u64,
-    /// The IDs of the receiver's process and Raft store, as the sender last saw them. The receiver
-    /// compares them with its own to detect a duplicate node id or a disk restored from a backup.
+    /// The receiver's process ID and Raft store ID, as the sender last saw them. The receiver
+    /// compares this record with its own state. The comparison can reveal a duplicate node id or a
+    /// disk restored from a backup.
     pub receiver_process_and_store_ids: Option<ReceiverProcessAndStoreIds>,
     /// Whether the sender forwards for `all_active` groups.
     pub forwards_all_active: bool,
@@ -123,7 +124,7 @@ pub struct HeartbeatAck {
     pub term: u64,
 }
 
-/// A deadline on the receiver's clock, expressed as one of the receiver's own timestamps plus a
+/// A deadline on the receiver's clock. It consists of one of the receiver's own timestamps plus a
 /// duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderContactDeadline {
@@ -139,7 +140,8 @@ pub struct LeaderContactDeadline {
 /// so that the receiver can detect identity conflicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiverProcessAndStoreIds {
-    /// The ID of the process on the receiving node whose heartbeats the sender accepts.
+    /// The ID of the receiver's process. The sender accepts the receiver's heartbeats from this
+    /// process.
     pub instance_id: u64,
     /// The newest timestamp that the sender has received from the process `instance_id`.
     pub last_sent_at: Instant,
@@ -148,8 +150,8 @@ pub struct ReceiverProcessAndStoreIds {
     /// The highest write count that the receiver has reported for its Raft store. It is 0 if the
     /// sender omits the count.
     pub store_write_count: u64,
-    /// Whether the sender is the leader and its applied state does not list the receiver as a
-    /// member.
+    /// Whether the receiver is no longer a member according to the sender's applied state. Only a
+    /// leader sets this flag.
     pub is_removed: bool,
 }
 
@@ -542,8 +544,8 @@ mod tests {
         assert_eq!(Heartbeat::decode(&bytes).unwrap().lease_grants, b.lease_grants);
     }
 
-    /// A follower's heartbeat omits the leader's fields, but carries `groups_with_synced_flows`,
-    /// which a leader omits.
+    /// A follower's heartbeat omits the fields that only a leader sets. Unlike a leader's
+    /// heartbeat, it carries `groups_with_synced_flows`.
     #[test]
     fn follower_heartbeat_with_full_lists_fits_the_size_limit() {
         let full = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_HEALTH_CHECK_RESULTS, &"long name ".repeat(20));

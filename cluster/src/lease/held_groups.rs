@@ -1,5 +1,6 @@
-//! Derives the leases in this node's data path from assignments, grants and releases. This module
-//! implements the owner's side of the epoch and release rules of the [safety argument](super).
+//! Computes which leases this node's data path should hold. The inputs are group assignments, lease
+//! grants and releases. This module implements the owner's side of the epoch and release rules in
+//! the [safety argument](super).
 //!
 //! ```text
 //!          assigned, granted, tables installed               grant expires
@@ -46,8 +47,8 @@ pub struct GroupOwnerAssignment {
 pub(super) struct LocalGroupLeases {
     node_id: NodeId,
     grace_period: Duration,
-    /// The last Raft log index at startup. Groups that were assigned up to this index were assigned
-    /// to an earlier process of this node.
+    /// The last Raft log index at startup. An assignment at or below this index was meant for an
+    /// earlier process of this node.
     last_restored_index: u64,
     assignments: BTreeMap<GroupId, GroupOwnerAssignment>,
     /// For each group, the epoch and expiry time of the newest lease that the leader has granted. A
@@ -124,9 +125,9 @@ impl LocalGroupLeases {
             assignments.iter().filter_map(|(g, a)| Some((*g, a.owner.filter(|n| *n != self.node_id)?)));
         self.previous_owners.extend(others);
         self.assignments = assignments;
-        // Release groups that were assigned to an earlier process of this node. Their tracked
-        // connections are lost here, but a standby may have them. The leader then assigns the group
-        // to that standby, or to this node under a new epoch.
+        // Release groups that were assigned to an earlier process of this node. This node has lost
+        // their tracked connections, but a standby may have a copy. The leader then assigns each
+        // group to that standby, or to this node under a new epoch.
         for (&group, a) in &self.assignments {
             if a.owner == Some(self.node_id) && a.log_index <= self.last_restored_index {
                 let epoch = self.released_ownership_epochs.entry(group).or_insert(a.ownership_epoch);
@@ -154,8 +155,8 @@ impl LocalGroupLeases {
         }
     }
 
-    /// Immediately ends all leases, including forwarding during a grace period. Queued outputs for
-    /// those leases are cancelled, and their termination is queued for the data path.
+    /// Immediately ends all leases, and also stops forwarding during a grace period. It cancels the
+    /// queued outputs for those leases and queues an update that ends them in the data path.
     pub(super) fn end_leases(&mut self, now: Instant, out: &mut VecDeque<Output>) {
         self.leader_contact_until = Instant::default();
         self.end_leases_where(out, |l| l.answer_arp_until > now || l.forward_until > now);
@@ -199,8 +200,8 @@ impl LocalGroupLeases {
         out.extend(taken.map(|group| Output::AnnounceVips { group }));
     }
 
-    /// Handles a report that another node holds a group. Releases the group and returns `true` if
-    /// this node still answers for it under an older epoch.
+    /// Handles a report that another node holds a group. If this node still answers ARP/ND for the
+    /// group under an older epoch, it releases the group and returns `true`.
     pub(super) fn yield_to_newer_owner(&mut self, theirs: GroupOwnership, now: Instant) -> bool {
         let own = self
             .data_path_leases
@@ -366,9 +367,9 @@ impl LocalGroupLeases {
         if let Some((epoch, limit)) = self.grace_periods.get_mut(&group)
             && (moves || (assigned.owner, assigned.ownership_epoch) == (Some(self.node_id), *epoch))
         {
-            // The new owner does not receive the traffic yet, so postpone the grace period in which
-            // this node keeps forwarding. That period should begin when the new owner announces the
-            // addresses or the network has moved them.
+            // The new owner does not receive the traffic yet, so postpone this node's grace period
+            // for forwarding. The period should begin when the new owner announces the addresses or
+            // the network has moved them.
             *limit = now.saturating_add(self.grace_period);
         }
         match self.grace_periods.get(&group) {
@@ -578,8 +579,8 @@ mod tests {
         assert!(!h.holds_any_lease(at_ms(1021)) && !h.is_in_grace_period(at_ms(1021)));
     }
 
-    /// Regression test: datagrams were lost when a slow disk delayed the new assignment for longer
-    /// than the grace period.
+    /// Regression test: a slow disk delayed the new assignment beyond the end of the grace period,
+    /// and datagrams were lost.
     #[test]
     fn grace_period_starts_when_the_group_is_reassigned() {
         let mut h = node_answering_arp();

@@ -35,15 +35,16 @@ use crate::raft::RaftId;
 use crate::time::Instant;
 use crate::timing::Timing;
 
-/// How long heartbeats from two processes of one node must overlap before this counts as a
-/// conflict. Datagrams from a process that has just exited may still arrive.
+/// Two processes of one node count as a conflict after their heartbeats have overlapped for this
+/// long. A shorter overlap is normal, because datagrams can arrive after their sender has exited.
 const MIN_DUPLICATE_PROCESS_OVERLAP: Duration = Duration::from_secs(1);
 /// Number of consecutive leader heartbeats that must report this node as removed. A single
 /// heartbeat may have been in transit when the node joined.
 const HEARTBEATS_TO_CONFIRM_NODE_REMOVAL: u32 = 3;
 
-/// Detects duplicate node ids and disks restored from a backup. It tracks the process and Raft
-/// store of each peer ([`ReceiverProcessAndStoreIds`]), and what the peers report about this node.
+/// Detects duplicate node ids and disks restored from a backup. It tracks each peer's process and
+/// Raft store ([`ReceiverProcessAndStoreIds`]). It also tracks what the peers report about this
+/// node.
 #[derive(Debug, Default)]
 pub(super) struct IdentityConflicts {
     /// Number of writes that the store contained when this process started.
@@ -53,10 +54,11 @@ pub(super) struct IdentityConflicts {
     /// For each other node, the Raft id of its store and the highest write count that it has
     /// reported.
     peer_raft_ids_and_write_counts: BTreeMap<NodeId, (RaftId, u64)>,
-    /// For each other node, a duplicate process that sends heartbeats with that node's id while the
-    /// original process is still running.
+    /// Duplicate processes of other nodes, keyed by node id. A duplicate sends heartbeats with a
+    /// node's id while the original process is still running.
     duplicate_peer_processes: BTreeMap<NodeId, DuplicatePeerProcess>,
-    /// Other processes that use this node's id, keyed by the peer that accepts their heartbeats.
+    /// Other processes that use this node's id. The key is the peer that accepts the other
+    /// process's heartbeats.
     processes_using_own_id: BTreeMap<NodeId, DuplicateProcess>,
     /// Set if this node's Raft store was restored from an old copy. A peer reveals this when it
     /// remembers a higher write count than the store now has. The value holds the store's Raft id
@@ -79,8 +81,9 @@ struct DuplicatePeerProcess {
 }
 
 impl DuplicatePeerProcess {
-    /// Returns whether the duplicate process is really running. Its heartbeats must be recent, and
-    /// must have kept arriving for too long to be late datagrams from a process that has exited.
+    /// Returns whether the duplicate process is really running. Its heartbeats must be recent. They
+    /// must also have kept arriving for long enough to rule out late datagrams from an exited
+    /// process.
     fn is_concurrent(&self, now: Instant) -> bool {
         now.duration_since(self.last_seen_at) < WARNING_LIFETIME
             && self.last_seen_at.duration_since(self.first_seen_at) >= MIN_DUPLICATE_PROCESS_OVERLAP
@@ -131,8 +134,9 @@ impl IdentityConflicts {
         })
     }
 
-    /// Returns whether a heartbeat comes from a duplicate process, one that uses a node's id while
-    /// that node's known process is still alive. Records any such duplicate.
+    /// Returns whether a heartbeat comes from a duplicate process, and records the duplicate. A
+    /// process is a duplicate if it uses a node's id while that node's known process is still
+    /// alive.
     pub(super) fn detect_duplicate_sender_process(
         &mut self,
         source: SocketAddr,
@@ -185,9 +189,8 @@ impl IdentityConflicts {
     }
 
     /// Checks what a heartbeat's sender knows about this node's process and store. Returns `true`
-    /// if the sender has received a timestamp from this process that lies in the future of the
-    /// local clock. `settled` is true once all datagrams from this node's earlier processes have
-    /// arrived.
+    /// if the sender remembers a timestamp of this process that is later than `now`. The flag
+    /// `settled` is true once all datagrams from this node's earlier processes have arrived.
     pub(super) fn check_identity_reported_by_peer(
         &mut self,
         beat: &Heartbeat,
@@ -229,8 +232,8 @@ impl IdentityConflicts {
         false
     }
 
-    /// Returns whether this node's Raft store is an old copy: it contains fewer writes than the
-    /// node once reported to its peers.
+    /// Returns whether this node's Raft store is an old copy. An old copy contains fewer writes
+    /// than the node once reported to its peers.
     pub(super) fn is_store_outdated(&self, own: &LocalNode) -> bool {
         self.outdated_store.is_some_and(|(store, _)| store == own.raft_id)
     }
@@ -322,7 +325,7 @@ mod tests {
     use super::*;
     use crate::state::formats;
 
-    /// The peers' record of node 1, whose instance number is 101.
+    /// What the peers know about node 1. The process of node 1 has the instance ID 101.
     const IDENTITY_KNOWN_TO_PEERS: ReceiverProcessAndStoreIds = ReceiverProcessAndStoreIds {
         instance_id: 101,
         last_sent_at: Instant(0),

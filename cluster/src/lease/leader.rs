@@ -33,7 +33,8 @@ pub(super) struct LeaderState {
     /// Safety (epoch rule): until then, an unapplied entry may assign a group to another node, so
     /// nothing is granted.
     pub(super) first_entry_applied: bool,
-    /// The target of a leadership transfer, once the leader may have sent `MsgTimeoutNow` to it.
+    /// The target of a leadership transfer. Once this field is set, the leader may already have
+    /// sent `MsgTimeoutNow` to the target.
     ///
     /// Safety (transfer rule): once this is set, no other node receives a grant for the rest of the
     /// term.
@@ -53,8 +54,8 @@ pub(super) struct LeaseGrantRecord {
     pub(super) ownership_epoch: u64,
     /// The ID of the process that received the lease.
     pub(super) instance_id: u64,
-    /// The time on the leader's clock by which the granted lease has certainly expired on the
-    /// receiving node.
+    /// The receiving node's lease has certainly expired by this time. The time is on the leader's
+    /// clock.
     pub(super) expires_at: Instant,
 }
 
@@ -64,7 +65,7 @@ pub(super) struct OutgoingLeaseGrants {
     pub(super) contact_deadline: Option<LeaderContactDeadline>,
     pub(super) grants: Vec<GroupOwnership>,
     pub(super) release_requests: Vec<GroupOwnership>,
-    /// The time on the leader's clock by which these grants have expired, or `None` if nothing is
+    /// These grants have all expired by this time on the leader's clock. It is `None` if nothing is
     /// granted.
     pub(super) expires_at: Option<Instant>,
 }
@@ -130,9 +131,9 @@ impl LeaderState {
         }
     }
 
-    /// Returns whether `node` has acknowledged a heartbeat within the duration `within`. A new
-    /// leader assumes this of every node until `within` has passed. A node that sends heartbeats
-    /// but receives none cannot renew its leases.
+    /// Returns whether `node` has acknowledged a heartbeat recently; `within` is the maximum age. A
+    /// new leader returns `true` for every node until `within` has passed. A node that sends
+    /// heartbeats but receives none cannot renew its leases.
     pub(super) fn has_recent_ack_from(&self, node: RaftId, now: Instant, within: Duration) -> bool {
         let newest = self
             .follower_acks
@@ -175,8 +176,8 @@ impl LeaderState {
         self.final_leadership_transfer_target.or(self.transfer_target).is_none_or(|only| only == node)
     }
 
-    /// Returns whether this leader may grant leases and heartbeats get through to and from `peer`.
-    /// Only then does the leader confirm to the peer that they are in contact.
+    /// Returns whether this leader may grant leases and exchanges heartbeats with `peer` in both
+    /// directions. The leader confirms contact to the peer only in that case.
     pub(super) fn has_two_way_contact_with(&self, peer: &Peer, timing: &Timing, now: Instant) -> bool {
         let follows = |from| self.has_recent_ack_from(from, now, acknowledgement_timeout(timing));
         self.may_grant_leases(now)
@@ -184,8 +185,8 @@ impl LeaderState {
             && peer.is_alive(now, peer_unreachable_timeout(timing))
     }
 
-    /// Grants `peer` the `assigned` groups, and requests the release of revoked groups instead of
-    /// granting them.
+    /// Grants `peer` the leases for the `assigned` groups. For a revoked group, it requests a
+    /// release instead.
     ///
     /// Safety (grant rule): the grant covers only the remainder of the leader lease. Safety
     /// (release rule): the grant is recorded here, before the heartbeat that carries it is sent.
@@ -211,10 +212,10 @@ impl LeaderState {
             return OutgoingLeaseGrants { release_requests: releases, ..OutgoingLeaseGrants::default() };
         };
         peer.last_sent_leader_contact_deadline = end;
-        // The granted lease was shortened only to allow for `drift_ppm`. While chrony slews a
-        // clock, it can therefore slightly outlast the leader's lease. That is safe, because voters
-        // wait longer still before they elect a new leader. Record the latest possible expiry, so
-        // that this leader does not reassign the group earlier.
+        // The leader shortened the granted lease only by the `drift_ppm` margin, so the grant can
+        // slightly outlast the leader's lease while chrony slews a clock. That is safe, because
+        // voters wait even longer before an election. Record the latest possible expiry, so that
+        // this leader does not reassign the group too early.
         let from = peer.last_heartbeat.as_ref().map_or(now, |h| h.received_at);
         let until = from.saturating_add(timing.add_clock_drift_margin(contact.valid_for)).max(end);
         // During a leadership transfer, the leader may still confirm contact with a node to which

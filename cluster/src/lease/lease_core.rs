@@ -65,8 +65,8 @@ pub struct LeaseCore {
     /// The latest time that any caller has passed in.
     pub(super) now: Instant,
     next_heartbeat_at: Instant,
-    /// Whether an incoming message has already woken the Raft thread to run its timers during this
-    /// heartbeat interval.
+    /// Whether an incoming message has already woken the Raft thread during this heartbeat
+    /// interval. Such a wake-up makes the thread run its timers.
     raft_thread_was_woken: bool,
     follower_state: FollowerState,
     leader_state: Option<LeaderState>,
@@ -156,9 +156,9 @@ impl LeaseCore {
                 self.now.saturating_add(self.timing.heartbeat_interval)
             };
             // Wake the Raft thread once per heartbeat interval, because no event signals that a
-            // peer has become unreachable. A follower skips this if it was already woken and may
-            // not vote before the next interval. It could neither start an election nor enter
-            // standalone mode.
+            // peer has become unreachable. A follower skips the wake-up if its Raft thread was
+            // already woken and voting is barred until the next interval. Such a follower could
+            // neither start an election nor enter standalone mode.
             let was_woken = std::mem::take(&mut self.raft_thread_was_woken);
             if !was_woken || self.is_leading() || self.no_vote_period_ends_at() <= self.next_heartbeat_at {
                 self.outbox.wake_raft_thread();
@@ -175,8 +175,8 @@ impl LeaseCore {
         self.raft_thread_was_woken = true;
     }
 
-    /// Processes another node's death notice. Returns `true` if the notice is new and concerns the
-    /// process that sent that node's newest heartbeat.
+    /// Processes another node's death notice, which announces that a process has exited. Returns
+    /// `true` if the notice is new and that process sent the node's newest heartbeat.
     ///
     /// Safety (death notice): only the grants and promises that involve the named process are
     /// cancelled. The next process of the same node is unaffected.
@@ -210,9 +210,9 @@ impl LeaseCore {
         received == Some(instance)
     }
 
-    /// Returns the node to examine after a heartbeat from `source` failed to decrypt, which is the
-    /// node configured at this address. Returns `None` if that node also sends valid heartbeats or
-    /// was examined recently.
+    /// Returns the node to diagnose after a heartbeat from `source` failed to decrypt. This is the
+    /// node configured at that address. Returns `None` if that node also sends valid heartbeats or
+    /// was diagnosed recently.
     pub fn peer_to_diagnose_decrypt_failure(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
         self.peers
             .find_unreachable_by_address(source, now)
@@ -249,9 +249,9 @@ impl LeaseCore {
         }
         let due = self.peers.iter().find(|p| p.heartbeat_due || p.reply_due)?.id;
         let send = self.compose_heartbeat(due);
-        // Safety (death notice): before sending a heartbeat that grants a lease, update the
-        // prepared message that announces this process's exit, so that it includes the lease's
-        // expiry time.
+        // Safety (death notice): the death notice is a prepared message that announces this
+        // process's exit. It must include the expiry time of every granted lease. Update it before
+        // a heartbeat grants a lease.
         match self.own_death_notice.notice_to_publish(&self.local_node, self.peers.recipients()) {
             Some(death_notice) => {
                 self.outbox.queue.push_front(send);
@@ -274,8 +274,8 @@ impl LeaseCore {
         self.leader_state.as_ref().is_some_and(|l| l.transfer_target.is_some())
     }
 
-    /// Returns whether the end of a lease is waiting to be written to the data path. The caller
-    /// must then poll the outputs before it reads more datagrams.
+    /// Returns whether an update that ends a lease still has to be written to the data path. The
+    /// caller must then poll the outputs before it reads more datagrams.
     pub fn has_urgent_output(&self) -> bool {
         self.outbox.has_urgent_output(self.now)
     }
@@ -539,8 +539,8 @@ impl LeaseCore {
         self.follower_state.may_vote_at(self.timing.min_election_timeout).max(self.lease_expires_at())
     }
 
-    /// Stops accepting and acknowledging heartbeats from leaders of terms below `term`. The Raft
-    /// thread calls this whenever it votes in a term or otherwise reaches it.
+    /// Stops accepting and acknowledging leader heartbeats with a term below `term`. The Raft
+    /// thread calls this whenever it enters a term, by voting or otherwise.
     ///
     /// Safety (promise rule): the caller must hold the lock from its check of
     /// [`LeaseCore::may_vote`] until this call. Otherwise the heartbeat thread could renew the
@@ -561,8 +561,8 @@ impl LeaseCore {
     pub(crate) fn record_election(&mut self, term: u64) {
         if term > self.follower_state.last_election_term {
             self.follower_state.last_election_term = term;
-            // Reject further grants from earlier leaders, including this node. Their heartbeats may
-            // still be queued in the network card.
+            // Reject further grants from earlier leaders; this node may be one of them. Heartbeats
+            // from those leaders may still be queued in the network card.
             self.reject_leaders_below_term(term);
             self.local_group_leases.stop_answering_arp(self.now, &mut self.outbox.queue);
         }
@@ -613,9 +613,9 @@ impl LeaseCore {
         }
     }
 
-    /// Makes `target` the only node that receives leases for the rest of this Raft term. The leader
-    /// may send `MsgTimeoutNow` only after this has returned `true`. It returns `false` while this
-    /// node answers ARP/ND for a group, or while any node but `target` may hold a valid lease.
+    /// Makes `target` the only node that receives leases for the rest of this Raft term. Returns
+    /// `false` while this node answers ARP/ND for a group, or while a node other than `target` may
+    /// hold a valid lease. The leader may send `MsgTimeoutNow` only after a result of `true`.
     ///
     /// Safety (transfer rule): `MsgTimeoutNow` can be delivered at any later time, and lets
     /// `target` win the next term despite all promises. So the restriction stays even if the
@@ -670,8 +670,8 @@ impl LeaseCore {
         if SafetyRule::ReleaseFirst.is_disabled() {
             return true;
         }
-        // Do not reassign the group while this node's own data path may still hold its lease. That
-        // lease may date from before a leadership transfer.
+        // Do not reassign the group while this node's own data path may still hold a lease for the
+        // group. That lease may date from before a leadership transfer.
         if self.local_group_leases.answers_arp_for_group(o.group, now) || !self.outbox.all_leases_written() {
             return false;
         }
@@ -690,8 +690,8 @@ impl LeaseCore {
         self.peers.last_heartbeat(node).is_some_and(|h| h.has_released(o))
     }
 
-    /// Returns the time on this node's clock by which all leases granted to `node` in this term
-    /// have expired.
+    /// Returns the latest expiry time of the leases that this leader granted to `node` in this
+    /// term. The time is on this node's clock.
     pub(crate) fn last_grant_expiry_for(&self, node: NodeId) -> Instant {
         self.leader_state.as_ref().map_or(Instant::default(), |l| l.last_grant_expiry_for(node))
     }
@@ -759,7 +759,8 @@ impl LeaseCore {
         self.follower_state.leader_death.map(|b| b.received_at)
     }
 
-    /// Returns whether the most recent leader reported that this node has a copy of its flows.
+    /// Returns whether this node has a copy of the most recent leader's flows, according to that
+    /// leader's report.
     pub(crate) fn is_synced_standby(&self) -> bool {
         let instance = self.follower_state.leader_process.map(|f| f.instance_id);
         self.peers.iter().filter_map(|p| p.last_heartbeat.as_ref()).any(|h| {
@@ -857,9 +858,9 @@ impl LeaseCore {
         self.local_group_leases.awaits_address_move(now)
     }
 
-    /// Returns the node whose Raft log will replace this node's diverged log, and the ID of its log
-    /// history. While this is set, this node holds no leases and waits for the Raft thread to reset
-    /// its store.
+    /// Returns the node whose Raft log will replace this node's diverged log, together with the ID
+    /// of the winning log history. During the replacement, this node holds no leases and waits for
+    /// the Raft thread to reset the store.
     pub(crate) fn winning_node_and_timeline(&self) -> Option<(NodeId, u64)> {
         self.log_timeline_tracker.winning_node_and_timeline()
     }
@@ -904,8 +905,8 @@ impl LeaseCore {
         self.health_check_results.unreplicated_results()
     }
 
-    /// Returns whether a node's Raft messages must be ignored, because it belongs to another
-    /// cluster or has different timing settings.
+    /// Returns whether this node must ignore Raft messages from node `id`. It must do so if the
+    /// sender belongs to another cluster or has different timing settings.
     pub(crate) fn must_ignore_raft_messages(&self, id: RaftId) -> bool {
         self.rejected_peers.must_ignore_raft_messages(id, self.local_node.cluster_id != 0)
     }
@@ -922,8 +923,8 @@ impl LeaseCore {
         self.identity_conflicts.is_barred_from_voting(&self.local_node, &self.timing, self.now)
     }
 
-    /// Returns whether this node's Raft store is an old copy: it contains fewer writes than the
-    /// node once reported to its peers.
+    /// Returns whether this node's Raft store is an old copy. An old copy contains fewer writes
+    /// than the node once reported to its peers.
     pub(crate) fn is_store_outdated(&self) -> bool {
         self.identity_conflicts.is_store_outdated(&self.local_node)
     }
@@ -1110,8 +1111,8 @@ impl LeaseCore {
         }
     }
 
-    /// Ends this node's leases if the sender leads in a newer term or holds one of its groups under
-    /// a newer epoch.
+    /// Ends this node's leases if the sender is the leader of a newer term. Also ends them if the
+    /// sender holds one of this node's groups under a newer epoch.
     ///
     /// A newer term or epoch proves that the leases have expired, so this is checked even if the
     /// heartbeat is otherwise ignored. After a pause, the successor may be a newly started process
@@ -1187,14 +1188,14 @@ impl LeaseCore {
                 .start_adopting_peer_log(node, self.log_timeline_tracker.own_log_history_id)
         {
             // The leader has the entries that this store lacks. The Raft thread now empties the
-            // store and rejoins, as it does when it abandons a diverged log history.
+            // store and rejoins the cluster. It handles a diverged log history in the same way.
             self.drop_leases_and_assignments();
             self.outbox.wake_raft_thread();
         }
     }
 
-    /// Processes a heartbeat from a node of this cluster whose log history (timeline) has diverged
-    /// in standalone mode.
+    /// Processes a heartbeat from a node in this cluster that has a different log history
+    /// (timeline). The two histories diverged in standalone mode.
     fn handle_other_timeline(&mut self, node: NodeId, beat: &Heartbeat) {
         let echoes_this_process = beat.diverged_log_heartbeat_ack.is_some_and(|m| {
             m.instance_id == self.local_node.instance_id
@@ -1360,8 +1361,9 @@ impl LeaseCore {
                     }
                 }
                 // Send an extra heartbeat to nodes whose lease would expire before the next regular
-                // one. This happens after the leader has stalled. Its first replies cannot renew
-                // the nodes' leases, because it has not regained its own lease yet.
+                // heartbeat. This happens after the leader has stalled. The leader's first replies
+                // then cannot renew the nodes' leases, because it has not regained its own lease
+                // yet.
                 let soon = self.next_heartbeat_at.saturating_add(self.timing.heartbeat_interval / 2).min(end);
                 for p in self.peers.iter_mut().filter(|p| p.last_sent_leader_contact_deadline < soon) {
                     p.reply_due |= l.has_two_way_contact_with(p, &self.timing, now);
@@ -1412,9 +1414,9 @@ impl LeaseCore {
         self.all_active_groups.refresh_lease_deadlines(&facts, &self.timing, self.now);
     }
 
-    /// Checks once per heartbeat interval for a failed store or a stalled thread. Such a node would
-    /// keep renewing leases without making any decisions, so it stops leading and asks for its
-    /// groups to be moved.
+    /// Checks once per heartbeat interval whether the store has failed or a thread has stalled. In
+    /// that state, this node would keep renewing leases without making any decisions. It therefore
+    /// stops leading and asks for its groups to be moved.
     ///
     /// It does so only if the other voters form a quorum. Otherwise, as in a pair, continuing to
     /// serve is the better option.
@@ -1451,8 +1453,8 @@ impl LeaseCore {
     fn end_all_leases(&mut self) {
         if let Some(l) = &mut self.leader_state {
             // Safety (promise rule): leases granted to other nodes run on those nodes' clocks and
-            // may still be valid. This node must not vote until the leader lease that it has just
-            // dropped would have expired.
+            // may still be valid. This node drops its leader lease here, but must not vote before
+            // that lease's original expiry time.
             self.follower_state.own_lease_expires_at =
                 self.follower_state.own_lease_expires_at.max(l.lease_expires_at);
             l.reset_leader_lease(self.now);

@@ -5,11 +5,11 @@ use std::time::Duration;
 use crate::timing::Timing;
 
 /// Maximum number of nodes that this node exchanges heartbeats with: members, configured peers and
-/// nodes that want to join. This bounds the memory that a holder of the cluster key can consume
-/// with forged node ids.
+/// nodes that want to join. Anyone with the cluster key can forge node ids. This limit bounds the
+/// memory for such ids.
 pub const MAX_PEERS: usize = 2 * crate::state::MAX_MEMBERS;
 /// A peer is unreachable after this many heartbeat intervals without a heartbeat. The leader then
-/// stops renewing its leases, so that its groups can be reassigned soon.
+/// stops renewing the peer's leases, so that the peer's groups can be reassigned soon.
 const UNREACHABLE_AFTER_HEARTBEATS: u32 = 3;
 /// A peer no longer counts as a follower after it has left this many of the leader's heartbeats
 /// unacknowledged. The limit is higher than [`UNREACHABLE_AFTER_HEARTBEATS`] because an

@@ -29,8 +29,8 @@ use crate::time::Instant;
 /// A component counts as stalled after this long without progress. The timeout is far above the
 /// latency of a busy disk, because a leader that steps down causes an election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node steps down this long after its store has failed. A leader waits twice as long, so that it
-/// first learns whether the other nodes' stores have failed too.
+/// A node steps down this long after its store has failed. A leader waits twice as long. The extra
+/// time lets the leader learn whether the other nodes' stores have failed too.
 const STORE_FAILURE_STEP_DOWN_DELAY: Duration = Duration::from_secs(1);
 
 /// Tracks when each component that applies changes last made progress.
@@ -44,9 +44,9 @@ pub(super) struct Liveness {
     store_failed_at: Option<Instant>,
     /// The log index that the leader last reported as applied.
     leader_applied_index: u64,
-    /// Set while the local forwarding tables are out of date. It holds the Raft log index that they
-    /// must reach and the time at which they fell behind. The time is reset while all other
-    /// balancers are behind too.
+    /// Set while the local forwarding tables are out of date. It holds the Raft log index that the
+    /// tables must reach, and the start time of the lag. The start time is reset while all other
+    /// balancers lag too.
     forwarding_table_lag: Option<(u64, Instant)>,
     /// This node's health according to its links, gateway and data path.
     reported_health: SelfHealth,
@@ -150,8 +150,8 @@ impl Liveness {
         }
     }
 
-    /// Returns a description of the stalled component, or `None` if there is none or no other node
-    /// could take over.
+    /// Returns a description of the stalled component. Returns `None` if nothing has stalled or no
+    /// other node could take over.
     fn stalled_component(
         &self,
         applied: u64,

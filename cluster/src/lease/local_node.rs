@@ -28,8 +28,8 @@ pub(super) struct LocalNode {
     pub(super) applied_index: u64,
     /// Nodes that have a copy of this node's tracked connections.
     pub(super) synced_standbys: Option<Vec<NodeId>>,
-    /// Groups for which this node has all tracked connections, each with the epoch of the owner
-    /// that sent them.
+    /// The groups for which this node has a full copy of the tracked connections. Each entry
+    /// includes the epoch of the owner that sent the copy.
     pub(super) groups_with_synced_flows: Vec<GroupOwnership>,
 }
 

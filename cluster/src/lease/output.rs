@@ -48,7 +48,7 @@ pub(super) struct Outbox {
     pub(super) queue: VecDeque<Output>,
     /// Whether the queue already contains a wake-up for the Raft thread.
     wakeup_queued: bool,
-    /// Whether the last output that was polled ends a lease. The data path may keep using that
+    /// Whether the most recently polled output ends a lease. The data path may keep using that
     /// lease until the next poll.
     pub(super) last_output_ends_lease: bool,
 }

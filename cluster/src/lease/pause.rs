@@ -65,20 +65,20 @@ use crate::rules::SafetyRule;
 use crate::time::Instant;
 use crate::timing::Timing;
 
-/// A jump in a peer's clock indicates that this machine was paused. A token bucket of this size
-/// limits such detections per peer, and gains one token per [`TOKEN_REFILL_INTERVAL`]. Each
-/// detection interrupts the leases for a round trip, so a faulty clock interrupts them for less
-/// than 0.1 % of the time.
+/// The size of a per-peer token bucket that limits how often a jump in the peer's clock counts as a
+/// pause of this machine. The bucket gains one token per [`TOKEN_REFILL_INTERVAL`]. Each detected
+/// pause interrupts the leases for a round trip, so a faulty clock interrupts them for less than
+/// 0.1 % of the time.
 const PAUSE_DETECTION_BURST_LIMIT: u32 = 60;
 /// Interval at which a token is added to the bucket of size [`PAUSE_DETECTION_BURST_LIMIT`].
 const TOKEN_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of earlier processes per node whose clock offsets are remembered.
+/// This node remembers the clock offsets of this many earlier processes per peer.
 const MAX_REMEMBERED_PEER_CLOCK_OFFSETS: usize = 4;
 
-/// Returns how far a peer's clock must jump ahead for this machine to conclude that it was paused.
-/// A pause that endangers the leases is much longer. The jump of a virtual machine's clock after
-/// its host was busy is shorter.
+/// Returns the smallest forward jump of a peer's clock that counts as a pause of this machine. A
+/// pause must be much longer than this threshold to endanger the leases. A busy host can also make
+/// a virtual machine's clock jump, but by less than the threshold.
 fn pause_detection_threshold(timing: &Timing) -> Duration {
     timing.lease_safety_margin() / 4
 }
@@ -92,9 +92,8 @@ struct PeerClock {
     instance_id: u64,
     /// An upper bound on the clock offset, and the local time at which that bound held.
     max_offset: Option<(ClockOffset, Instant)>,
-    /// The maximum clock offset for each process that ran on the peer before its current one.
-    /// Keeping them separate stops a late heartbeat from an old process from erasing the current
-    /// offset.
+    /// The maximum clock offset of each earlier process of the peer. Each process has its own
+    /// entry, so a late heartbeat from an old process cannot erase the current offset.
     previous_process_clock_offsets: Vec<(u64, Option<(ClockOffset, Instant)>)>,
     /// The peer's maximum clock offset before this machine was last paused. It is kept until the
     /// duration of the pause has been measured.
@@ -157,8 +156,8 @@ fn clock_offset(theirs: Instant, ours: Instant) -> ClockOffset {
 }
 
 impl PauseDetector {
-    /// Returns the oldest local timestamp that can be used to compare clocks. This is the process
-    /// start time `started_at` or, if later, the time at which a pause was last detected.
+    /// Returns the oldest local timestamp that can be used to compare clocks. This is the later of
+    /// two times: the process start time `started_at` and the last detection of a pause.
     pub(super) fn oldest_trusted_timestamp(&self, started_at: Instant) -> Instant {
         self.detected_at.map_or(started_at, |at| at.max(started_at))
     }
@@ -191,9 +190,9 @@ impl PauseDetector {
         }
         let clock = self.peer_clocks.entry(node).or_insert_with(|| PeerClock::new(beat.instance_id, now));
         if clock.instance_id != beat.instance_id {
-            // Track the clock offset per peer process, because a new process may follow a reboot
-            // and use a different clock. The rate limit remains shared by all processes of the
-            // peer.
+            // Track the clock offset separately for each process of the peer. A new process may
+            // have started after a reboot, with a different clock. All processes of the peer still
+            // share one rate limit.
             let known = clock
                 .previous_process_clock_offsets
                 .iter()
@@ -246,8 +245,7 @@ impl PauseDetector {
         self.detected_pause_count += 1;
     }
 
-    /// Returns a warning for each peer whose clock indicates pauses more often than real pauses can
-    /// explain.
+    /// Returns a warning for each peer whose clock jumps too often for real pauses to be the cause.
     pub(super) fn clock_jump_warnings(&self) -> impl Iterator<Item = Warning> + '_ {
         let spent = self.peer_clocks.iter().filter(|(_, c)| c.rate_limit_tokens == 0);
         spent.map(|(node, _)| Warning::ClockJumps { node_id: node.0 })

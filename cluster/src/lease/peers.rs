@@ -20,7 +20,7 @@ use crate::time::Instant;
 /// The number of exited processes to remember per peer, so that their late heartbeats are ignored.
 /// A supervisor cannot restart the daemon more often than this while one datagram is in transit.
 const MAX_REMEMBERED_EXITED_PROCESSES: usize = 8;
-/// How long a peer must send heartbeats without receiving any before a warning is raised.
+/// A warning is raised after a peer has sent heartbeats for this long but received none.
 const ONE_WAY_HEARTBEAT_WARNING_DELAY: Duration = Duration::from_secs(3);
 
 /// The status of another node according to its heartbeats.
@@ -57,8 +57,8 @@ pub struct PeerView {
     pub instance_id: u64,
     /// Nodes that have a copy of the peer's flows, or `None` if the peer does not send its flows.
     pub synced_standbys: Option<Vec<NodeId>>,
-    /// The groups for which the peer has all of the owner's flows. This refers to each group's
-    /// owner as of Raft log index `applied_index`.
+    /// The groups for which the peer has all of the owner's flows. "Owner" means each group's owner
+    /// as of Raft log index `applied_index`.
     pub groups_with_synced_flows: Vec<GroupId>,
     /// Whether the peer forwards for `all_active` groups.
     pub forwards_all_active: bool,
@@ -74,13 +74,13 @@ pub(super) struct Peer {
     pub(super) is_permanent: bool,
     /// The peer's newest heartbeat and its arrival time.
     pub(super) last_heartbeat: Option<ReceivedHeartbeat>,
-    /// The acknowledgement to send for the newest leader heartbeat that was accepted from this
-    /// peer.
+    /// The acknowledgement that this node will send to the peer. It covers the newest leader
+    /// heartbeat accepted from that peer.
     pub(super) ack_to_send: Option<HeartbeatAck>,
     pub(super) heartbeat_due: bool,
     pub(super) reply_due: bool,
-    /// The leader contact deadline that this node last sent to the peer, on the local clock. Only a
-    /// leader uses this field.
+    /// The last deadline that this leader sent to the peer, on the local clock. The peer counts as
+    /// in contact with the leader until then. Only a leader uses this field.
     pub(super) last_sent_leader_contact_deadline: Instant,
     /// Whether the peer's heartbeats have resumed after an interruption. The peer may have
     /// announced VIPs in the meantime. The flag is cleared once the owner has announced those VIPs
@@ -161,9 +161,9 @@ impl Peer {
         })
     }
 
-    /// Stores a heartbeat from the peer. Returns `false` if the heartbeat is outdated or a
-    /// duplicate, or if its sender has exited. Also returns `false` if it comes from a second
-    /// process while the peer's known process is alive.
+    /// Stores a heartbeat from the peer. Returns `false` if the heartbeat is outdated, is a
+    /// duplicate, or comes from an exited process. Also returns `false` for a heartbeat from a
+    /// second process while the peer's known process is alive.
     pub(super) fn accept_heartbeat(
         &mut self,
         beat: Heartbeat,
@@ -190,9 +190,10 @@ impl Peer {
                 received.heartbeat = beat;
                 return true;
             }
-            // Late heartbeats from a process that has exited must not replace those of the running
-            // process. Accepting one while the running process is unreachable is harmless, because
-            // every lease grant, release and acknowledgement names its process.
+            // A late heartbeat from an exited process must not replace the running process's
+            // heartbeat. While the running process is unreachable, accepting such a heartbeat is
+            // harmless. Every lease grant, release and acknowledgement names the process that it
+            // applies to.
             if !dead && now.duration_since(received.received_at) <= unreachable_after {
                 return false;
             }
@@ -203,8 +204,8 @@ impl Peer {
         true
     }
 
-    /// Returns whether a heartbeat arrived in the last `within` and its sender is not known to have
-    /// exited since.
+    /// Returns whether the peer's newest heartbeat is no older than `within`. Returns `false` if
+    /// the sending process is known to have exited.
     pub(super) fn is_alive(&self, now: Instant, within: Duration) -> bool {
         !self.is_dead()
             && self.last_heartbeat.as_ref().is_some_and(|h| now.duration_since(h.received_at) <= within)
@@ -393,7 +394,8 @@ impl PeerTable {
         (!peer.last_heartbeat.as_ref().is_some_and(is_recent)).then_some(peer.id)
     }
 
-    /// Returns whether the other voters that are alive and not shutting down form a quorum.
+    /// Returns whether the other voters can form a quorum. A voter counts only if it is alive and
+    /// not shutting down.
     pub(super) fn others_form_quorum(&self, voters: &[RaftId], me: RaftId, now: Instant) -> bool {
         let is_available = |id: &&RaftId| {
             let alive = self.get(id.node()).filter(|p| p.is_alive(now, self.peer_unreachable_timeout));
@@ -442,8 +444,9 @@ impl PeerTable {
         })
     }
 
-    /// Returns warnings about members that run an earlier release, and about peers that send
-    /// heartbeats but do not receive this node's. `started_at` is the start time of this process.
+    /// Returns warnings about members that run an earlier release. Also warns about peers that send
+    /// heartbeats but receive none from this node. The parameter `started_at` is the start time of
+    /// this process.
     pub(super) fn warnings(&self, own: &LocalNode, started_at: Instant, now: Instant) -> Vec<Warning> {
         let heard = || self.iter().filter_map(|p| Some((p, p.last_heartbeat.as_ref()?)));
         let older = heard()

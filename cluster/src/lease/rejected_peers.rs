@@ -1,5 +1,5 @@
-//! Tracks nodes whose heartbeats are rejected because of a different secret, a duplicate node id, a
-//! different cluster or different timing settings. Without the warnings from this module, such
+//! Tracks nodes whose heartbeats this node rejects. The cause is a different secret, a duplicate
+//! node id, a different cluster or different timing settings. Without this module's warnings, the
 //! nodes would only see each other as unreachable, with no explanation.
 
 use std::collections::BTreeMap;
@@ -26,8 +26,8 @@ pub enum DecryptFailure {
     OwnId,
 }
 
-/// Whether this node's own cluster is working. When the node discovers a second cluster, this
-/// decides which of the two its warning advises the operator to keep.
+/// Whether this node's own cluster is working. A node that discovers a second cluster warns the
+/// operator. This status decides which cluster the warning recommends keeping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LocalClusterStatus {
     /// This node neither leads nor follows a leader.
@@ -38,8 +38,8 @@ pub(super) enum LocalClusterStatus {
     HasLeader,
 }
 
-/// The nodes whose heartbeats were rejected, keyed by the node id that is expected at their
-/// address.
+/// The nodes whose heartbeats were rejected. Each key is the node id that this node expects at the
+/// sender's address.
 #[derive(Debug, Default)]
 pub(super) struct RejectedPeers {
     /// Nodes whose heartbeats cannot be decrypted.
@@ -102,9 +102,9 @@ impl RejectedPeers {
         self.rejected_at.remove(&node);
     }
 
-    /// Returns whether to ignore a node's Raft messages, because it belongs to another cluster or
-    /// has different timing settings. `has_cluster` is true if this node already belongs to a
-    /// cluster.
+    /// Returns whether this node must ignore Raft messages from node `id`. It must do so if the
+    /// sender belongs to another cluster or has different timing settings. The flag `has_cluster`
+    /// is true if this node already belongs to a cluster.
     pub(super) fn must_ignore_raft_messages(&self, id: RaftId, has_cluster: bool) -> bool {
         has_cluster && self.in_other_cluster.get(&id.node()).is_some_and(|(of, _)| *of == id)
             || self.timing_mismatches.contains_key(&id.node())
@@ -196,8 +196,9 @@ mod tests {
         assert_eq!(count_warnings(&s, Instant(5)), 0);
     }
 
-    /// Regression test: an old machine was switched on after the cluster had been restored without
-    /// it. Its warning advised erasing the state of the nodes that were serving traffic.
+    /// Regression test: a cluster was restored without one old machine, and that machine was later
+    /// switched on. The old machine then advised the operator to erase the state of the nodes that
+    /// were serving traffic.
     #[test]
     fn node_without_a_working_cluster_is_advised_to_join_its_peers_cluster() {
         let mut s = RejectedPeers::default();

@@ -283,9 +283,9 @@ fn sole_voter_renews_its_lease_without_acknowledgements() {
 fn a_grant_ends_before_the_leaders_lease_does() {
     let mut p = leader_node();
     assign_group(&mut p, 2, 1);
-    // Node 2 sends its heartbeat at 302 ms. When it arrives at 303 ms, the leader's lease has 77 ms
-    // left. Node 2 is therefore granted 77 ms from its send time, minus an allowance for clock
-    // drift.
+    // Node 2 sends its heartbeat at 302 ms. When the heartbeat arrives at 303 ms, the leader's
+    // lease has 77 ms left. Node 2 therefore gets 77 ms, counted from the heartbeat's send time,
+    // minus an allowance for clock drift.
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected a heartbeat");
@@ -422,9 +422,9 @@ fn leader_that_steps_down_keeps_its_leases_until_they_expire() {
     assert!(answers_for_any_group(&p, at_ms(379)) && !answers_for_any_group(&p, at_ms(380)));
 }
 
-/// Returns when a granted lease has certainly expired. The receiving node's heartbeat arrived at
-/// `received`, when the leader's lease had `left` ms to run. This assumes that chrony slows the
-/// receiving node's clock and speeds up the leader's.
+/// Returns the latest time at which a granted lease can expire. The grantee's heartbeat arrived at
+/// `received`, and the leader's lease then had `left` ms remaining. The calculation assumes that
+/// chrony slows the grantee's clock and speeds up the leader's.
 fn expected_grant_expiry(received: u64, left: u64) -> Instant {
     let timing = Timing::default();
     at_ms(received)
@@ -574,8 +574,8 @@ fn leader_transfers_leadership_only_after_grants_to_other_nodes_expire() {
     assert!(!p.finalize_leadership_transfer_target(NodeId(2), at_ms(304)), "the leader still owns a group");
 }
 
-/// Regression test: a leadership transfer that outlasted the lease, or whose only datagram was
-/// lost, left the groups without an owner.
+/// Regression test: a leadership transfer left the groups without an owner. This happened when the
+/// transfer outlasted the lease or its only datagram was lost.
 #[test]
 fn outgoing_leader_keeps_granting_leases_only_to_its_successor() {
     let mut p = leader_node();
@@ -713,8 +713,8 @@ fn heartbeat_that_affects_ownership_wakes_the_raft_thread() {
     }
 }
 
-/// When two nodes in standalone mode regain contact, the node with the lower timeline ID ends its
-/// leases. It does so as soon as the other node has echoed one of its heartbeats.
+/// Two nodes in standalone mode regain contact. The node with the lower log history (timeline) ID
+/// ends its leases as soon as its peer echoes a heartbeat back to it.
 #[test]
 fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat() {
     let mut p = test_node(1);
@@ -749,8 +749,8 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
         heartbeat_sent_to(&out, 2).unwrap().diverged_log_heartbeat_ack.map(|e| (e.instance_id, e.sent_at)),
         Some((102, at_ms(10)))
     );
-    // A heartbeat with a higher timeline ID is not enough to end the leases, because it may be an
-    // old datagram or a reply to another process.
+    // A heartbeat with a higher timeline ID is not enough to end the leases. It may be an old
+    // datagram, or a reply that was meant for another process.
     let echo = |instance, ms| Some(HeartbeatAck { instance_id: instance, sent_at: at_ms(ms), term: 8 });
     for (n, met) in [(0, None), (1, echo(100, 11)), (2, echo(101, 999))] {
         let (_, yields, holds) = meet(9, met, 20 + 2 * n);
@@ -817,8 +817,8 @@ fn voting_stays_blocked_while_a_dead_leaders_lease_grants_may_be_valid() {
         // may vote.
         assert!(p.leader_died_at().is_some());
     }
-    // In this case, all leases that the leader granted had expired before its last heartbeat. The
-    // node may therefore vote at once.
+    // Here, all of the leader's grants had expired before the leader sent its last heartbeat. The
+    // follower may therefore vote at once.
     let mut p = follower_node();
     p.handle_death_notice(death_notice_from(2, 102, at_ms(499)), at_ms(503));
     assert!(p.may_vote(at_ms(503)));

@@ -1,6 +1,6 @@
-//! Handles heartbeats from nodes whose Raft log has diverged. A node starts a new branch of the log
-//! history, called a timeline, when it enters standalone mode ([`crate::pair`]). When two such
-//! nodes regain contact, the one with the lower timeline ID discards its log.
+//! Handles heartbeats from nodes whose Raft log has diverged. When a node enters standalone mode
+//! ([`crate::pair`]), it starts a new branch of the log history, called a timeline. When two
+//! diverged nodes regain contact, the node with the lower timeline ID discards its log.
 //!
 //! - A heartbeat from a lower timeline gets an immediate reply, and this node announces its
 //!   addresses again.
@@ -17,16 +17,16 @@ use super::heartbeat::{Heartbeat, HeartbeatAck};
 use super::limits::MAX_PEERS;
 use crate::time::Instant;
 
-/// This node's log history (timeline), and the heartbeats of nodes whose history has diverged in
-/// standalone mode.
+/// Tracks this node's log history (timeline). It also stores the heartbeats of nodes whose history
+/// has diverged in standalone mode.
 #[derive(Debug, Default)]
 pub(super) struct LogTimelineTracker {
     /// The ID of the log history (timeline) that this node's store belongs to.
     pub(super) own_log_history_id: u64,
     /// The newest heartbeat of each node that is on another timeline.
     diverged_peer_heartbeats: BTreeMap<NodeId, DivergedPeerHeartbeat>,
-    /// The node whose Raft log will replace this node's diverged log, and the ID of its log
-    /// history.
+    /// The node whose Raft log will replace this node's diverged log, together with the ID of the
+    /// winning log history.
     winning_node_and_timeline: Option<(NodeId, u64)>,
 }
 
@@ -38,8 +38,7 @@ struct DivergedPeerHeartbeat {
     received_at: Instant,
 }
 
-/// How this node reacts to a heartbeat from a node whose log history (timeline) has diverged from
-/// its own.
+/// This node's reaction to a heartbeat from a different log history (timeline).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DivergedLogAction {
     /// This node starts to abandon its log history in favour of the sender's.
@@ -68,8 +67,8 @@ impl LogTimelineTracker {
         self.diverged_peer_heartbeats.get(&node).map(|m| m.received_at)
     }
 
-    /// Returns the node whose log history (timeline) replaces this node's, and the ID of that
-    /// timeline.
+    /// Returns the node whose Raft log replaces this node's log, together with the ID of the
+    /// winning log history (timeline).
     pub(super) fn winning_node_and_timeline(&self) -> Option<(NodeId, u64)> {
         self.winning_node_and_timeline
     }

@@ -8,8 +8,9 @@ use komainu_proto::domain::NodeId;
 /// incarnation.
 const NODE_ID_BITS: u32 = 16;
 
-/// The ID of a Raft peer: a node ID plus the incarnation of its store. A node that lost its store
-/// also lost its votes, so it must never vote under the old ID and rejoins with a new incarnation.
+/// The ID of a Raft peer: a node ID plus the incarnation number of the node's store. A node that
+/// loses its store also loses the record of its votes. It must never vote under the old ID again,
+/// so it rejoins with a new incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RaftId(pub u64);
 

@@ -12,8 +12,8 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::RestoredStore;
 
-/// Number of log entries that are kept although a snapshot covers them, so that slightly lagging
-/// followers can catch up from the log, which is cheaper.
+/// The log keeps this many entries although a snapshot covers them. A slightly lagging follower can
+/// then catch up from the log, which is cheaper than a snapshot.
 const RETAINED_ENTRIES: usize = 256;
 /// Number of entries since the last snapshot that triggers compaction.
 const COMPACT_AFTER_ENTRIES: usize = 2048;
@@ -111,8 +111,8 @@ impl Log {
         since >= COMPACT_AFTER_ENTRIES as u64 || (since > 0 && self.total_bytes >= COMPACT_AFTER_BYTES)
     }
 
-    /// Stores a snapshot of the applied state and drops the entries that it covers, except for the
-    /// most recent ones. Returns the index of the last dropped entry.
+    /// Stores a snapshot of the applied state. Drops the log entries that the snapshot covers, but
+    /// keeps the most recent of them. Returns the index of the last dropped entry.
     pub fn compact(&mut self, snapshot: Snapshot) -> u64 {
         let index = snapshot.get_metadata().index;
         self.snapshot = snapshot;

@@ -5,9 +5,9 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 use super::RaftId;
 use crate::state::{DecodeError, State};
 
-/// One write to the store. Writes are atomic and are performed in submission order.
-/// [`crate::core::RaftCore::handle_writes_persisted`] is called with `seq` once this write and all earlier
-/// ones are done (with `sync`, after the fsync).
+/// One write to the store. Writes are atomic and run in submission order.
+/// [`crate::core::RaftCore::handle_writes_persisted`] is called with `seq` once this write and all
+/// earlier writes are done. If `sync` is set, the call follows the fsync.
 ///
 /// Within one write, the order is `erase_store`, `reset_log`, `delete_log_through_index`,
 /// `entries`.
@@ -24,8 +24,8 @@ pub struct StoreWrite {
     pub snapshot: Option<Snapshot>,
     /// Deletes all log entries first, because a snapshot from the leader replaces them.
     pub reset_log: bool,
-    /// Deletes the log entries up to and including this index, which the snapshot covers. 0 deletes
-    /// none.
+    /// Deletes the log entries up to and including this index. The snapshot covers those entries.
+    /// The value 0 deletes nothing.
     pub delete_log_through_index: u64,
     /// Entries to append. Stored entries from the first new index on are deleted first.
     pub entries: Vec<Entry>,

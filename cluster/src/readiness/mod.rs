@@ -36,12 +36,13 @@ pub use signal::{ReadinessSignal, ReadinessSignals};
 pub use tracker::{GroupReadinessTracker, ReadinessMeasurement, ServingRole};
 pub use withdrawal::RouteWithdrawal;
 
-/// How long another node must be clearly more ready than this one before a group moves or this node
-/// withdraws its routes. The delay gives all nodes time to measure and report the same event.
+/// Another node must be clearly more ready than the local node for this long. Only then does a
+/// group move, or the local node withdraw its routes. The delay gives all nodes time to measure and
+/// report the same event.
 pub const READINESS_FAILOVER_DELAY: Duration = Duration::from_millis(500);
-/// The failover delay when the only fault is a failed health check from the group's `track` list.
-/// It can be shorter than the normal delay, because the `fall` threshold has already confirmed the
-/// failure. The other balancers also repeat their checks as soon as they learn of it.
+/// The failover delay that applies when a health check from the group's `track` list has failed. It
+/// can be shorter than the normal delay, because the `fall` threshold has already confirmed the
+/// failure. The other balancers also repeat their checks as soon as they learn of the failure.
 const TRACKED_CHECK_FAILOVER_DELAY: Duration = Duration::from_millis(200);
 
 /// A node's readiness for all groups.
@@ -79,8 +80,8 @@ pub struct GroupReadiness {
     pub unready_signals: ReadinessSignals,
     /// Whether the node has withdrawn its routes for this `all_active` group.
     pub routes_withdrawn: bool,
-    /// Whether the node failed the last time that it served this VIP group, with a fault that a
-    /// standby cannot detect. The leader then prefers other nodes as the owner.
+    /// Whether the node's last attempt to serve this VIP group failed. Only faults that a standby
+    /// cannot detect count. The leader then prefers other nodes as the owner.
     pub has_failed_trial: bool,
 }
 
@@ -91,8 +92,8 @@ impl GroupReadiness {
         self.unready_services < other.failing_services
     }
 
-    /// Returns whether this node is at least as ready as `other` right now. Only then does it
-    /// preempt `other`, or resume announcing routes beside it.
+    /// Returns whether this node is at least as ready as `other` right now. Only then does this
+    /// node preempt `other`, or resume announcing routes alongside `other`.
     pub fn is_as_ready_as(&self, other: &GroupReadiness) -> bool {
         self.unready_services <= other.unready_services
     }
@@ -103,8 +104,8 @@ impl GroupReadiness {
         if own.is_empty() { self.failing_signals } else { own }
     }
 
-    /// Returns how long the node `better` must be clearly more ready than this node before this
-    /// node loses the group.
+    /// Returns the delay before this node loses the group to the node `better`. That node must stay
+    /// clearly more ready for the whole delay.
     pub fn failover_delay(&self, better: &GroupReadiness) -> Duration {
         match self.readiness_checks_worse_than(better).contains(ReadinessSignal::Track) {
             true => TRACKED_CHECK_FAILOVER_DELAY,

@@ -14,7 +14,7 @@ pub enum ReadinessSignal {
     Links = 2,
     /// The gateway of the service network responds.
     Gateway = 3,
-    /// The VIPs that are announced by ARP are in a subnet of an interface of the data path.
+    /// Each VIP that is announced by ARP lies in the subnet of a data path interface.
     Network = 4,
     /// Each service has a backend that passes this node's health checks.
     Backends = 5,

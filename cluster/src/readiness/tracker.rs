@@ -29,16 +29,16 @@ const SIGNAL_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// The initial and the maximum backoff after a node has lost a VIP group. The node counts as
 /// unready during the backoff. These values apply to faults that a standby can also detect.
 const INITIAL_AND_MAX_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// The initial and the maximum backoff after a node has lost a VIP group through a fault that only
-/// an owner can detect. The backoff is longer than for other faults, because each failed takeover
-/// may interrupt the service.
+/// The initial and the maximum backoff for faults that only an owner can detect. The backoff starts
+/// when the node loses a VIP group. It is longer than for other faults, because each failed
+/// takeover may interrupt the service.
 const OWNER_DETECTED_FAULT_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_secs(60), Duration::from_secs(3600));
-/// How long a node must serve a group without a fault before its earlier failure as the owner is
-/// forgotten. This covers at least two queries to the routing daemon.
+/// A node's earlier failure as the owner is forgotten after the node has served the group without a
+/// fault for this long. The period covers at least two queries to the routing daemon.
 const FAULT_FREE_PROBATION_TIME: Duration = Duration::from_secs(6);
-/// Each time that a node loses a group again, the time for which it counts as unready (its backoff)
-/// is multiplied by this factor.
+/// A node counts as unready for a backoff period after it loses a group. Each further loss
+/// multiplies the backoff by this factor.
 const BACKOFF_FACTOR: u32 = 4;
 /// A node's backoff grows each time that it loses a VIP group. It returns to its initial value this
 /// long after the last backoff has ended.
@@ -54,7 +54,8 @@ pub struct ReadinessMeasurement {
     /// The number of services for which this readiness check has no result yet. Failing services
     /// are not included.
     pub uncertain_services: u32,
-    /// How long the signal may fail before a node that serves the group reports it as failing.
+    /// The signal may fail for this long before the failure is reported. The delay applies only
+    /// while the node serves the group.
     pub grace_period: Duration,
     /// Whether the failure can only be seen while the node serves the group.
     pub visible_only_to_owner: bool,
@@ -108,11 +109,10 @@ struct ReadinessSignalHistory {
     /// The latest measurement that was reported as failing, and its time.
     last_failure: Option<(Instant, ReadinessMeasurement)>,
     backoff: Option<Backoff>,
-    /// Whether the node lost the group because of a failure that only an owner can detect, and has
-    /// not served the group successfully since.
+    /// Set when the node loses the group through a failure that only an owner can detect. It is
+    /// cleared once the node has served the group successfully.
     has_failed_trial: bool,
-    /// The time since which the node has served the group without a failure of this readiness
-    /// signal.
+    /// The node has served the group since this time without a failure of this readiness signal.
     working_since: Option<Instant>,
 }
 
@@ -210,8 +210,8 @@ impl ReadinessSignalHistory {
         let is_failing = self
             .failing_since
             .is_some_and(|(since, _)| !is_serving || now.duration_since(since) >= measured.grace_period);
-        // Keep the measurement with the most failing services while services recover one after
-        // another.
+        // Services may recover one after another. During that time, keep the measurement that had
+        // the most failing services.
         if is_failing
             && self.recent_failure(now).is_none_or(|last| last.failing_services <= measured.failing_services)
         {
@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &[], 3), (0, 0));
     }
 
-    /// Makes the node lose the group at time `*s` because of `failure`, and returns the number of
+    /// Makes the node lose the group because of `failure`, at time `*s`. Returns the number of
     /// seconds until the node is ready again.
     fn measure_backoff_secs(
         tracker: &mut GroupReadinessTracker,

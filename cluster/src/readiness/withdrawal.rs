@@ -20,10 +20,10 @@ impl RouteWithdrawal {
         self.is_withdrawn
     }
 
-    /// Decides whether this balancer withdraws its routes, by comparing its readiness with that of
-    /// the other active balancers. Returns `true` if the routes are withdrawn. `is_active` is false
-    /// until this balancer forwards. An element of `others` is `None` if that balancer reports a
-    /// different configuration revision.
+    /// Compares this balancer's readiness with that of the other active balancers, and returns
+    /// `true` if its routes must be withdrawn. The flag `is_active` is false until this balancer
+    /// forwards traffic. In `others`, `None` stands for a balancer that reports a different
+    /// configuration revision.
     pub fn update_from_peer_readiness(
         &mut self,
         own: &GroupReadiness,

@@ -41,8 +41,8 @@ pub fn enable_realtime_scheduling() -> Vec<Warning> {
     notes
 }
 
-/// Raises the calling thread to the highest normal priority. Failure is ignored: in that case the
-/// heartbeat thread was also denied its priority and has logged a warning.
+/// Raises the calling thread to the highest normal priority. A failure is ignored, because the
+/// heartbeat thread then fails to raise its own priority too and logs a warning.
 pub(super) fn raise_thread_priority() {
     // SAFETY: `gettid` and `setpriority` take and return only integers.
     unsafe {

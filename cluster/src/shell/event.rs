@@ -14,8 +14,8 @@ use crate::readiness::Readiness;
 use crate::state::CommandOutcome;
 use crate::store::StoreError;
 
-/// Capacity of the Raft thread's event queue. Raft messages beyond it are dropped, and the leader
-/// retransmits them.
+/// Capacity of the Raft thread's event queue. When the queue is full, Raft messages are dropped and
+/// the leader retransmits them.
 pub(super) const MAX_QUEUED_EVENTS: usize = 4096;
 
 /// An input for the Raft thread.

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Returns node 1 as the leader and owner of a group. Node 2 has acknowledged its heartbeat sent at
-/// 300 ms.
+/// Returns node 1, which is the leader and owns a group. Node 2 has acknowledged the heartbeat that
+/// node 1 sent at 300 ms.
 fn owner_node() -> LeaseCore {
     let mut p = leader_node();
     assign_group(&mut p, 1, 1);
@@ -20,8 +20,8 @@ fn is_cleared_lease(o: &Output) -> bool {
 #[test]
 fn detected_pause_ends_all_leases_before_any_other_output() {
     let mut p = owner_node();
-    // The machine is paused at 305 ms for 5 s of the peers' time. It then reads the heartbeats that
-    // were queued in the network card.
+    // The machine is paused at 305 ms, and 5 s pass on the peers' clocks. The machine then reads
+    // the heartbeats that were queued in the network card.
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(306), 1, 4, at_ms(300)), at_ms(305));
     assert!(answers_for_any_group(&p, at_ms(305)), "this heartbeat is too early to reveal the pause");
     assert!(!p.has_urgent_output());
@@ -45,8 +45,9 @@ fn detected_pause_ends_all_leases_before_any_other_output() {
     assert!(!answers_for_any_group(&p, at_ms(306)) && p.lease_expires_at() == Instant::default());
 }
 
-/// After a pause, a machine sends many heartbeats with the same timestamp. If only the first to
-/// arrive were accepted, reordering could drop one that needs a reply.
+/// After a pause, a machine sends many heartbeats with the same timestamp, and they may be
+/// reordered. The receiver must accept all of them. Otherwise it could drop a heartbeat that needs
+/// a reply.
 #[test]
 fn heartbeats_with_equal_timestamps_are_accepted_unless_identical() {
     let mut p = test_node(1);
@@ -215,8 +216,8 @@ fn ignored_heartbeat_from_a_successor_still_ends_the_lease() {
     assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
 }
 
-/// Regression test from the simulation: the next heartbeat from any node revived the previous
-/// leader's lease or grants.
+/// Regression test from the simulation: after an election, the next heartbeat from any node made
+/// the previous leader's lease or grants valid again.
 #[test]
 fn grants_of_the_previous_leader_are_ignored_after_an_election() {
     let elected = Heartbeat { instance_id: 999, ..leader_heartbeat(2, 5, at_ms(303)) };
@@ -264,8 +265,9 @@ fn late_heartbeat_from_an_earlier_process_does_not_hide_a_pause() {
     assert_eq!(p.machine_pause_count(), 1, "the pause of 100 ms must be detected");
 }
 
-/// Regression test from the simulation: after a pause, the node gave up only the groups that the
-/// first heartbeat reported as taken over, and kept the others.
+/// Regression test from the simulation: the first heartbeat after a pause reported that another
+/// node had taken over some groups. The resumed node gave up those groups but kept its other
+/// groups.
 #[test]
 fn unnoticed_loss_of_one_group_ends_all_leases() {
     const OTHER_GROUP: GroupId = GroupId(2);
@@ -289,8 +291,8 @@ fn raft_message_from_a_newer_leader_ends_the_lease() {
     assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
 }
 
-/// Clients may have received ARP or neighbour discovery replies from the former owner before it
-/// learned that it had lost the group.
+/// The former owner may have kept answering ARP or neighbour discovery requests until it learned of
+/// the takeover. Clients may have received those replies.
 #[test]
 fn addresses_are_announced_again_when_the_former_owner_returns() {
     let mut p = leader_node();
