@@ -85,7 +85,7 @@ pub(crate) trait ClusterOperations: Send + Sync {
         to: NodeId,
         request: Request,
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<CommandOutcome, RequestError>> + Send + '_>>;
-    /// Sends a query to the query handler of any node, including this one.
+    /// Sends a query to the query handler of a peer or of the local node.
     fn query_node(
         &self,
         to: NodeId,
@@ -183,9 +183,9 @@ impl ClusterHandle {
         self.propose(Change::Switchover { group: group.to_owned(), to }, who).await
     }
 
-    /// Admits a node that is not in the leader's node file, and returns when it is a member. After
-    /// [`ProposeError::Timeout`] the admission stays pending, across leader changes, until the
-    /// node's first heartbeat or a call to `leave`.
+    /// Admits a node that the leader's node file does not list. Returns once the node is a member.
+    /// After [`ProposeError::Timeout`], the admission survives leader changes and stays pending
+    /// until the node's first heartbeat or a `leave` call.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -236,8 +236,8 @@ impl ClusterHandle {
         }
     }
 
-    /// Returns a channel that signals when the service network must be probed to check on the peer
-    /// in a two-node cluster. While the value is true, the caller must probe repeatedly and pass
+    /// Returns a channel that signals when a two-node cluster needs probes of the service network.
+    /// The probes check on the peer. While the value is true, the caller must keep probing and pass
     /// each result to [`ClusterHandle::report_network_probe`].
     pub fn watch_network_probe_needed(&self) -> watch::Receiver<bool> {
         self.operations.watch_network_probe_needed()
@@ -249,7 +249,7 @@ impl ClusterHandle {
     }
 
     /// Returns a channel with this node's view of the cluster. The view is updated when the state,
-    /// the leader or the set of reachable nodes changes. Its durations refer to
+    /// the leader or the set of reachable nodes changes. All durations in the view are relative to
     /// [`ClusterView::snapshot_taken_at`].
     pub fn cluster_view_watch(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.cluster_view_watch.clone()
@@ -282,7 +282,7 @@ impl ClusterHandle {
         self.operations.notify_tables_installed();
     }
 
-    /// Sends a query to the [`super::PeerQueryHandler`] of any node, including this one.
+    /// Sends a query to the [`super::PeerQueryHandler`] of a peer or of the local node.
     ///
     /// # Errors
     /// Fails if the node does not exist or does not respond.

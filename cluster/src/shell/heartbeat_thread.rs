@@ -38,8 +38,8 @@ const MAX_DATAGRAM_LEN: usize = 2048;
 /// Maximum number of datagrams to read before checking deadlines again, so that a flood cannot
 /// delay a heartbeat.
 const MAX_DATAGRAMS_PER_BATCH: usize = 64;
-/// An undecryptable heartbeat may have been meant for another node, so decryption is retried with
-/// each node ID up to this one. The limit keeps the check below a quarter of a millisecond.
+/// The highest node ID to try when a heartbeat cannot be decrypted. Such a heartbeat may have been
+/// meant for another node. This limit keeps the retries below a quarter of a millisecond.
 const MAX_NODE_ID_TO_TRY_DECRYPTING: u64 = 64;
 
 /// The placeholder source address for datagrams on the backup heartbeat path. They arrive over the
@@ -85,9 +85,9 @@ pub(super) struct HeartbeatThread {
     pub(super) lease_duration: Duration,
     /// The second heartbeat path of a two-node cluster, which runs over the service network.
     pub(super) backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
-    /// The shared memory that holds this process's prepared exit notification, and the cipher that
-    /// encrypts it. The cipher is separate because most prepared notifications are never sent, so
-    /// their nonce counters are useless for replay protection.
+    /// The shared memory and the cipher for this process's exit notification, which is prepared in
+    /// advance. Most prepared notifications are never sent, so their nonce counters are useless for
+    /// replay protection. They therefore need a separate cipher.
     pub(super) death_notice: Option<(Arc<DeathNoticeMemory>, MessageCipher)>,
 }
 
@@ -125,8 +125,8 @@ impl HeartbeatThread {
                 let _ = self.waker.0.read();
             }
         }
-        // Send a final heartbeat to announce that this node is stepping down, even if it had
-        // nothing to hand over.
+        // Send a final heartbeat to announce that this node is stepping down. Do so even if the
+        // node had no groups or leadership to hand over.
         self.run_iteration(&mut guards, &mut buffer);
         self.revoke_leases();
         self.send_death_notice();
@@ -173,8 +173,8 @@ impl HeartbeatThread {
         deadline
     }
 
-    /// Executes the queued outputs and releases the lock. The Raft thread is woken last, because it
-    /// needs the same lock and would only go back to sleep.
+    /// Executes the lease state machine's queued outputs and releases the lock. The Raft thread
+    /// needs the same lock, so it is woken only after the release.
     fn process_outputs(&self, mut lease_core: MutexGuard<'_, LeaseCore>) {
         let mut wake_raft_thread = false;
         while let Some(output) = lease_core.poll_output() {
@@ -189,8 +189,8 @@ impl HeartbeatThread {
         }
     }
 
-    /// Handles one datagram. Returns whether a node of this cluster encrypted it for this node,
-    /// even if it is a duplicate.
+    /// Handles one datagram. Returns true if the datagram is authentic and addressed to this node.
+    /// Duplicates also return true.
     fn handle_datagram(&self, guards: &mut [ReplayGuard; 2], source: SocketAddr, sealed: &[u8]) -> bool {
         let Ok(kind @ (MessageKind::Heartbeat | MessageKind::RaftDatagram | MessageKind::DeathNotice)) =
             self.cipher.peek_kind(sealed)
@@ -222,8 +222,8 @@ impl HeartbeatThread {
                     let mut lease_core = lock_or_panic(&self.lease_core);
                     let _ = lease_core.handle_heartbeat(source, beat, clock::monotonic_now());
                     if lease_core.has_urgent_output() {
-                        // Revoke the lease now: the queued datagrams may take more than a
-                        // millisecond to read, especially after this machine was paused.
+                        // Revoke the lease before reading more datagrams. Reading them all may take
+                        // more than a millisecond, especially after this machine was paused.
                         self.process_outputs(lease_core);
                     }
                 }
@@ -235,8 +235,8 @@ impl HeartbeatThread {
                 return true;
             }
             if message.get_msg_type() == MessageType::MsgHeartbeat {
-                // The leader sends a Raft heartbeat once per interval, which wakes the Raft thread.
-                // Run that thread's timers at the same time to save a second wake-up.
+                // The leader's periodic Raft heartbeat wakes the Raft thread anyway. Run the Raft
+                // thread's timers now to save a second wake-up.
                 lease_core.record_raft_thread_wakeup();
                 self.raft_wakeup_flag.store(true, Ordering::Release);
             }
@@ -331,9 +331,9 @@ impl HeartbeatThread {
         }
     }
 
-    /// Sends this process's death notice, as the monitor process would after a crash. Without the
-    /// notice, the other nodes would wait for the heartbeat timeout, and the survivor of a pair
-    /// might lose its lease before it enters standalone mode.
+    /// Notifies the other nodes that this process is exiting, as the monitor process would after a
+    /// crash. Otherwise they would wait for the heartbeat timeout. In a two-node cluster, the
+    /// survivor's lease might then expire before the switch to standalone mode.
     ///
     /// The notice is true from this point on: the Raft thread has exited, the data path holds no
     /// lease (`revoke_leases`), and no more heartbeats are sent.

@@ -19,8 +19,8 @@ use crate::own_ports::ListenerConnectionFilter;
 /// Maximum number of concurrent unauthenticated connections. This is more than the nodes of a
 /// cluster open at once, and a small share of the process's file descriptors.
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 64;
-/// The maximum lifetime of an unauthenticated connection. It is long enough for a new machine to
-/// replace a failed node with a join code.
+/// The maximum lifetime of an unauthenticated connection. It gives a new machine enough time to use
+/// a join code and replace a failed node.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay after `accept` fails. The likely cause is a lack of file descriptors, so an immediate
 /// retry would fail too.
@@ -87,8 +87,8 @@ impl Stream for IncomingConnections {
     }
 }
 
-/// An accepted connection. Unless it authenticates first, it is closed when it times out or a newer
-/// connection evicts it.
+/// An accepted connection. An unauthenticated connection is closed after a timeout, or earlier to
+/// make room for a newer connection.
 pub(super) struct Connection {
     stream: TcpStream,
     connection_limit_slot: Option<ConnectionSlot>,

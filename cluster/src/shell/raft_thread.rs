@@ -96,8 +96,8 @@ impl RaftThread {
         raise_thread_priority();
         let mut stop_at = None;
         let mut stepping_down: Option<(Instant, Vec<oneshot::Sender<()>>)> = None;
-        // Whether the heartbeat thread may have new work since it was last woken. Timers and Raft
-        // heartbeats do not set this flag.
+        // Whether the heartbeat thread may have received new work since its last wake-up. Timers
+        // and Raft heartbeats do not count as new work.
         let mut was_active = true;
         loop {
             was_active |= self.process_outputs();
@@ -179,8 +179,8 @@ impl RaftThread {
         writer.close();
     }
 
-    /// Returns whether a graceful shutdown should stop waiting for another node to take over. `at`
-    /// is the deadline, which is extended while the network is still moving VIPs.
+    /// Returns whether a graceful shutdown should stop waiting for the handover. `at` is the
+    /// deadline. The deadline is extended while VIPs are still moving to the new owner.
     fn shutdown_timed_out(&self, at: Instant) -> bool {
         let now = clock::monotonic_now();
         now >= at
@@ -316,8 +316,8 @@ impl RaftThread {
         was_active
     }
 
-    /// Handles a failed write. The write is never reported as persisted, so no vote or
-    /// acknowledgement that depends on it is sent.
+    /// Handles a failed disk write. The write is never reported as persisted. This node therefore
+    /// sends no vote or acknowledgement that depends on the write.
     fn handle_store_failure(&mut self, error: &StoreError) {
         self.raft_core.handle_store_failed(clock::read_clocks());
         for forced in self.force_standalone_replies.drain(..) {

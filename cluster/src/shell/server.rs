@@ -19,8 +19,8 @@ use crate::core::RequestError;
 use crate::encryption::{DecryptError, MessageCipher, MessageKind, ReplayGuard, SessionId};
 use crate::lock::lock_or_panic;
 
-/// Maximum size of a Raft message: several times the snapshot of the largest state that the
-/// configuration limits allow.
+/// Maximum size of a Raft message. The limit is several times the size of the largest possible
+/// snapshot.
 const MAX_MESSAGE_LEN: usize = 512 << 20;
 
 /// Handles gRPC calls from peers.

@@ -47,8 +47,8 @@ pub struct PairSettings {
     pub peer_loss_policy: PairPolicy,
     /// A second network path between the two nodes. Without it, they use only the cluster network.
     pub backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
-    /// Saves the configuration changes that this node would lose when it rejoins its peer after a
-    /// partition. Returns whether they are on disk.
+    /// A callback that saves diverged configuration changes to disk and returns true on success.
+    /// This node would otherwise lose those changes when it rejoins its peer after a partition.
     pub save_orphaned_changes: Arc<dyn Fn(&OrphanedChanges) -> bool + Send + Sync>,
 }
 
@@ -75,9 +75,9 @@ impl std::fmt::Debug for PairSettings {
     }
 }
 
-/// A second path for the encrypted datagrams of a pair, over the service network. Each datagram is
-/// sent unchanged on both the cluster network and this path, and the receiver discards the later
-/// copy as a replay. No method may block.
+/// A backup heartbeat path over the service network, for two-node clusters. The sender sends the
+/// same encrypted datagram on this path and on the cluster network, and the receiver discards the
+/// later copy as a replay. No method may block.
 pub trait BackupHeartbeatPath: Send + Sync {
     /// Returns a file descriptor that is readable when a datagram has arrived.
     fn fd(&self) -> BorrowedFd<'_>;
@@ -85,7 +85,7 @@ pub trait BackupHeartbeatPath: Send + Sync {
     fn send(&self, datagram: &[u8]);
     /// Receives the next datagram, if any, and returns its length and source MAC address.
     fn receive(&self, buffer: &mut [u8]) -> Option<(usize, [u8; 6])>;
-    /// Reports that an authentic datagram of this cluster came from this MAC address.
+    /// Records the peer's MAC address. The caller takes it from an authenticated datagram.
     fn record_peer_mac(&self, station: [u8; 6]);
 }
 

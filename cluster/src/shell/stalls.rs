@@ -30,7 +30,7 @@ pub(super) struct StallCounters {
 }
 
 impl StallCounters {
-    /// Counts a pause of the machine during which its clock also stopped.
+    /// Counts a pause in which both the machine and its clock stopped, such as a VM pause.
     pub(super) fn record_clock_pause(&self, time: Duration) {
         self.count.fetch_add(1, Ordering::Relaxed);
         self.longest_stall_ns
@@ -58,8 +58,8 @@ impl StallDetector<'_> {
         StallDetector { counters, lease_duration: lease, last_logged_at: None }
     }
 
-    /// Records one loop iteration that was scheduled for `due`. Returns the duration of the stall
-    /// if there was one that should be logged.
+    /// Records one loop iteration; `due` is its scheduled start time. If the iteration stalled and
+    /// the stall should be logged, returns the stall's duration.
     pub(super) fn record_loop_iteration(
         &mut self,
         due: Instant,

@@ -48,9 +48,9 @@ const GRACEFUL_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// shorter than the timeout for detecting a stalled runtime.
 const RUNTIME_LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of concurrent calls on one connection: one message stream plus requests. The
-/// limit matters because an unauthenticated caller is rejected only after a whole message has
-/// arrived.
+/// Maximum number of concurrent gRPC calls on one connection, including the Raft message stream.
+/// The limit matters because the server must receive a whole message before rejecting an
+/// unauthenticated caller.
 const MAX_CONCURRENT_CALLS: u32 = 32;
 /// Interval and timeout of HTTP/2 keepalive pings on peer connections.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -257,8 +257,8 @@ fn start_with_store_and_sockets(
     Ok(ClusterHandle::new(Arc::new(node), view_receiver, random_u64()?))
 }
 
-/// Periodically records that the tokio runtime is responsive, until the heartbeat thread exits. A
-/// stalled runtime runs no health checks and installs no forwarding tables.
+/// Periodically records that the tokio runtime is responsive. This task ends when the heartbeat
+/// thread exits. A stalled runtime runs no health checks and installs no forwarding tables.
 async fn report_runtime_liveness(runtime_alive_at: Weak<AtomicU64>) {
     while let Some(at) = runtime_alive_at.upgrade() {
         at.store(clock::monotonic_now().0, Ordering::Relaxed);

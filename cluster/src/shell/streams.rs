@@ -127,8 +127,8 @@ impl RaftStreamTask {
                 let _ = self.event_sender.try_send(Event::PeerUnreachable(self.peer));
             }
             tokio::time::sleep(INITIAL_BACKOFF).await;
-            // Back off further while there is nothing to send, so that a node that is down for long
-            // is not polled constantly.
+            // Increase the reconnect delay while there is nothing to send. This avoids constant
+            // connection attempts during a peer's long outage.
             let waiting =
                 tokio::time::timeout(pause.saturating_sub(INITIAL_BACKOFF), self.outgoing_messages.recv())
                     .await;

@@ -356,9 +356,9 @@ async fn node_with_corrupt_store_rejoins_as_new_member() {
             let members = &view.state.members;
             let now: Vec<u64> = members.iter().filter(|m| m.voter).map(|m| m.raft_id).collect();
             let back = now.len() == 3 && members.len() == 3 && now != before;
-            // A node that lost its store must not be shown as a voter until its new Raft ID can
-            // vote. Otherwise an operator might stop another node and leave the cluster without a
-            // majority.
+            // A node that lost its store gets a new Raft ID. The status must not show the node as a
+            // voter until that ID can vote. Otherwise an operator might stop another node and leave
+            // the cluster without a majority.
             assert!(back || !called_a_voter(view), "{view:#?}");
             back && called_a_voter(view)
         })

@@ -157,8 +157,8 @@ async fn replayed_requests_and_streams_are_rejected() {
         let piece = Piece { data: data.to_vec(), last }.encode_to_vec();
         Sealed { data: stream.encrypt(MessageKind::RaftStream, &connection.server_session_id, &piece) }
     };
-    // Record three encrypted Raft messages to replay later. Each sets only the sender field, to
-    // node 2.
+    // Record three encrypted Raft messages to replay later. Each message has only one field, which
+    // names node 2 as the sender.
     let recorded = [1, 2, 3].map(|_| piece(&[0x18, 2], true));
     let mut client = connection.client.clone();
     let mut play = async |pieces: Vec<Sealed>| client.messages(tokio_stream::iter(pieces)).await.map(drop);

@@ -30,8 +30,8 @@ pub struct ClusterView {
     pub is_voter: bool,
     /// Every node that is a member or is listed in the node file, sorted by ID.
     pub members: Vec<MemberView>,
-    /// The leases that this node holds, ordered by group. On the leader, this includes the leases
-    /// that it has granted.
+    /// The leases that this node holds, ordered by group. The leader also lists the leases that it
+    /// has granted.
     pub leases: Vec<LeaseView>,
     /// The kind of quorum that decides group ownership.
     pub quorum_kind: QuorumKind,
@@ -57,9 +57,9 @@ pub struct MemberView {
     pub node: NodeIdentity,
     /// The node's Raft ID, or `None` if it is not a member.
     pub raft_id: Option<u64>,
-    /// Whether the node is a Raft voter. This requires exactly one entry for the node in the member
-    /// list. If the node is running, that entry must have its current Raft ID. A node that lost its
-    /// disk is therefore not a voter until its new Raft ID has replaced the old one.
+    /// Whether the node is a Raft voter. The member list must have exactly one entry for the node,
+    /// and a running node's Raft ID must match that entry. After a disk loss, the node is therefore
+    /// not a voter until its new Raft ID replaces the old ID.
     pub is_voter: bool,
     /// Whether a heartbeat from the node arrived recently. Always `true` for the local node.
     pub alive: bool,
@@ -75,9 +75,9 @@ pub struct MemberView {
 }
 
 impl ClusterView {
-    /// Returns the balancers that forward traffic for a group. For an `all_active` group these are
-    /// the balancers that report themselves as active and have not withdrawn their routes;
-    /// otherwise it is the owner in the replicated state.
+    /// Returns the balancers that forward traffic for a group. For an `all_active` group, a
+    /// balancer counts if it reports itself as active and has not withdrawn its routes. For any
+    /// other group, only the owner in the replicated state counts.
     pub fn forwarding_nodes(&self, group: &GroupState) -> Vec<NodeId> {
         match group.config.all_active {
             true => {

@@ -69,8 +69,8 @@ impl ClusterViewBuilder {
         let members = self.member_views(view.raft_id, state, lease_core);
         let replaced = members.iter().filter(|m| m.raft_id.is_some() && !m.is_voter && m.alive).filter(|m| {
             let entries = state.members.iter().filter(|p| p.node.id == m.node.id);
-            // Warn only about nodes that are listed as voters. A node that is listed only as a
-            // non-voter has just joined and has not lost a Raft store.
+            // Warn about a lost Raft store only if the member list shows the node as a voter. A
+            // node with only a non-voter entry has just joined and has lost nothing.
             entries.clone().any(|p| p.voter)
         });
         let replaced: Vec<Warning> =
@@ -100,8 +100,8 @@ impl ClusterViewBuilder {
         let member = state.member(id);
         let raft_id = member.map(|m| m.raft_id);
         let peer_status = lease_core.peer(id);
-        // After a node loses its disk, its running process has a different Raft ID than its old
-        // membership entry.
+        // A node gets a new Raft ID when it loses its disk. The running process and the old
+        // membership entry then have different Raft IDs.
         let running_raft_id = if id == self.local_node.id {
             Some(own)
         } else {

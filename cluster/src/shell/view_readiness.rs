@@ -7,14 +7,14 @@ use crate::readiness::{GroupReadiness, ReadinessSignal, ReadinessSignals};
 use crate::state::GroupState;
 
 impl ClusterView {
-    /// Returns the readiness that a live node reports for a group. Returns `None` if the node
-    /// reports none, or reports it for another configuration revision.
+    /// Returns a live node's reported readiness for a group. Returns `None` if there is no report,
+    /// or if the report covers a different configuration revision.
     pub fn readiness(&self, node: NodeId, group: GroupId) -> Option<GroupReadiness> {
         self.live_member(node)?.health.as_ref()?.readiness.as_ref()?.for_group(group, self.state.revision)
     }
 
-    /// Returns every readiness signal that fails on a live balancer for a group, including signals
-    /// that fail on all balancers.
+    /// Returns the readiness checks that a live balancer fails for a group. The result includes
+    /// checks that all balancers fail.
     pub fn failing_readiness_signals(&self, node: NodeId, group: GroupId) -> ReadinessSignals {
         let mut signals = self.readiness(node, group).map(|r| r.failing_signals).unwrap_or_default();
         let Some(member) = self.live_member(node).filter(|m| m.node.role == Role::Balancer) else {
@@ -37,8 +37,8 @@ impl ClusterView {
         signals
     }
 
-    /// Returns the readiness checks that fail on a node. Returns `None` unless another eligible
-    /// balancer is clearly more ready to serve the VIP group.
+    /// Returns the readiness checks that `node` fails for a VIP group, but only if another eligible
+    /// balancer is clearly more ready. Otherwise returns `None`.
     pub fn readiness_failures_if_peer_better(
         &self,
         node: NodeId,

@@ -1,6 +1,6 @@
-//! The thread that writes to the Raft store. It lets the Raft thread keep handling messages while
-//! the disk is slow. Otherwise a vote could wait in the socket buffer for a whole disk write, and
-//! be counted too late.
+//! The thread that writes to the Raft store. With a separate writer, the Raft thread keeps handling
+//! messages while the disk is slow. Otherwise a vote could wait in the socket buffer for a whole
+//! disk write, and be counted too late.
 
 use std::io;
 use std::thread::{self, JoinHandle};
@@ -18,8 +18,8 @@ const MAX_WRITE_BATCH: usize = 256;
 
 /// A handle to the store thread.
 pub(super) struct StoreWriter {
-    /// The channel is unbounded, but its contents are bounded by the Raft log, which holds the same
-    /// entries.
+    /// The channel has no size limit. The Raft log holds the same entries, so the queue cannot
+    /// outgrow the log.
     write_queue: Sender<StoreWrite>,
     thread: JoinHandle<()>,
 }

@@ -1,5 +1,6 @@
 //! Invariant checks for active/active (`all_active`) groups. A balancer may forward only after
-//! recent contact with a majority, and it must have the flows of every other balancer.
+//! recent contact with a majority of the nodes. The balancer must also have the flows of every
+//! other balancer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use crate::flowsync::FlowSyncKey;
 use crate::lease::Heartbeat;
 use crate::lease::all_active::MAX_FLOW_SYNC_WAIT;
 
-/// The timing tolerance of the lease checks. It allows for clock drift, and for a node that
-/// contacts a majority without renewing its lease.
+/// The timing tolerance of the lease checks. It covers clock drift. It also covers cases where a
+/// node reaches a majority but does not renew its lease.
 const LEASE_TIMING_TOLERANCE: SimTime = 500 * MS;
 
 impl Machine {
-    /// Updates this node's time of last contact with a majority after it reads a heartbeat. The
-    /// heartbeat was sent at the simulated time `sent` and read at `t`.
+    /// Records contact with a majority when this node reads a heartbeat. The heartbeat was sent at
+    /// the simulated time `sent` and read at `t`.
     pub(super) fn record_leader_contact(&mut self, beat: &Heartbeat, sent: SimTime, t: SimTime) {
         if beat.is_leader && beat.leader_contact_deadline.is_some() {
             self.last_quorum_contact_at = self.last_quorum_contact_at.max(sent);
@@ -28,7 +29,8 @@ impl Machine {
         self.record_leadership(t);
     }
 
-    /// Records contact with a majority if this node is the leader and a majority follows it.
+    /// Records the time `t` as the last contact with a majority. This applies only to a leader that
+    /// still has a majority.
     fn record_leadership(&mut self, t: SimTime) {
         let clock = self.clock_at_sim_time(t);
         let Some(p) = &self.process else { return };
@@ -77,7 +79,8 @@ impl World {
         else {
             return Ok(());
         };
-        // The machine was paused together with its clock, and cannot have detected the pause yet.
+        // Skip the check after a VM pause that the machine cannot have detected yet. The pause also
+        // stopped the machine's clock.
         if machine.has_undetected_pause(t) {
             return Ok(());
         }
@@ -100,8 +103,9 @@ impl World {
         self.check_has_flows_of_peers(node, group)
     }
 
-    /// Checks the flow table of a node that starts forwarding. The table must have every flow that
-    /// the other active balancers created before this node's process started.
+    /// Checks a node's flow table when the node starts forwarding. The table must contain the
+    /// existing flows of the other active balancers. Only flows from before this node's process
+    /// started are required.
     fn check_has_flows_of_peers(&self, node: u64, group: GroupId) -> Result<(), String> {
         let Some(flows) = &self.client_flows else { return Ok(()) };
         let machine = &self.machines[&node];

@@ -19,18 +19,18 @@ const MAX_RECENT_CLUSTER_STATES: usize = 512;
 /// The history against which the invariants are checked.
 #[derive(Default)]
 pub struct InvariantChecker {
-    /// The highest ownership epoch of each VIP group, and the node that answered ARP/ND in that
-    /// epoch. Each branch of the Raft log history (timeline) has its own entry.
+    /// For each VIP group: the highest ownership epoch, and the node that answered ARP/ND in that
+    /// epoch. The Raft log history can diverge, so each branch (timeline) has its own entry.
     highest_ownership_epochs: BTreeMap<(GroupId, u64), (u64, NodeId)>,
     /// Recent states by cluster ID and log index. The states of different clusters are not
     /// compared.
     cluster_states_by_log_index: BTreeMap<(u64, u64), Arc<State>>,
-    /// The current term and voter set of each Raft leader, and the time at which the leader last
-    /// changed its voter set.
+    /// For each Raft leader: its term, its voter set, and the time of its last voter change.
     voter_sets_by_leader: BTreeMap<NodeId, (u64, Vec<RaftId>, Option<Instant>)>,
     /// The revision and author of every acknowledged change.
     acknowledged_changes: Vec<(u64, String)>,
-    /// The authors of the changes that a node saved to disk before it discarded its log history.
+    /// The authors of discarded configuration changes. A node saved these changes to a file before
+    /// discarding its Raft log.
     discarded_config_change_authors: BTreeSet<String>,
 }
 
@@ -72,8 +72,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Checks that a Raft leader waits at least the duration `within` between two changes of its
-    /// voter set. The duration is measured on the leader's own clock.
+    /// Checks that a Raft leader does not change its voter set too quickly. `within` is the minimum
+    /// interval between two changes, measured on the leader's own clock.
     pub fn check_voter_changes(
         &mut self,
         node: NodeId,
@@ -128,8 +128,8 @@ impl InvariantChecker {
         self.acknowledged_changes.push((revision, who));
     }
 
-    /// Records that a node saved the configuration changes of these authors to a file before it
-    /// discarded its Raft log.
+    /// Records the authors of discarded configuration changes. A node saved these changes to a file
+    /// before discarding its Raft log.
     pub fn record_discarded_config_changes(&mut self, who: impl Iterator<Item = String>) {
         self.discarded_config_change_authors.extend(who);
     }
@@ -139,9 +139,9 @@ impl InvariantChecker {
         self.acknowledged_changes.len()
     }
 
-    /// Checks that no acknowledged configuration change was lost. Each change within the retained
-    /// history must be in the cluster state, or in a file that a node saved before it discarded its
-    /// Raft log.
+    /// Checks that no acknowledged configuration change was lost. Each change must be in the
+    /// cluster state, unless a node saved it to a file before discarding the Raft log. The check
+    /// skips changes that are older than the retained history.
     pub fn check_no_change_lost(&self, state: &State) -> Result<(), String> {
         let first = state.history.front().map_or(0, |r| r.revision);
         for (revision, who) in self.acknowledged_changes.iter().filter(|(revision, _)| *revision >= first) {

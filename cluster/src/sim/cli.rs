@@ -40,7 +40,7 @@ const USAGE: &str =
 const MAX_FAILURE_TRANSCRIPTS: usize = 5;
 /// Maximum number of runs spent on shrinking one failure.
 const MAX_SHRINK_RUNS: usize = 300;
-/// The default number of ordinary simulation runs for each additional run of a two-node cluster.
+/// The default ratio of ordinary simulation runs to additional two-node runs.
 const CLUSTER_RUNS_PER_PAIR_RUN: u64 = 4;
 /// The maximum number of seeds in a mutation test. The test disables one safety rule, and one of
 /// these seeds must then violate an invariant.
@@ -137,7 +137,8 @@ fn run_catching_panics(plan: &FaultPlan) -> Result<(), Violation> {
         .unwrap_or_else(|_| Err(Violation { kind: ViolationKind::Crash, text: LAST_PANIC_MESSAGE.take() }))
 }
 
-/// Calls `run_seed` for each seed on `threads` threads, until it returns false.
+/// Calls `run_seed` for each seed, using `threads` threads. Stops early when `run_seed` returns
+/// false.
 pub(super) fn for_each_seed(
     seeds: std::ops::Range<u64>,
     threads: usize,
@@ -189,7 +190,8 @@ fn run_seeds(o: &Options) -> (u64, Option<ViolationKind>) {
     (failed.into_inner(), worst.into_inner().expect("no panic"))
 }
 
-/// Disables each rule in turn. Returns the number of rules whose absence was not detected.
+/// Disables each safety rule in turn and expects a simulation run to fail. Returns the number of
+/// rules for which no run failed.
 fn run_mutation_tests(o: &Options) -> usize {
     let chosen =
         |rule: &SafetyRule| o.safety_rule_to_disable.as_ref().is_none_or(|name| format!("{rule:?}") == *name);
@@ -338,9 +340,9 @@ mod tests {
 
     #[test]
     fn failing_plan_is_shrunk_to_few_steps() {
-        // Disable a safety rule whose violation also shows on a lossless network. A failure that
-        // depends on one particular lost datagram cannot be shrunk, because it needs all the steps
-        // before it.
+        // Choose a safety rule that matters even on a lossless network. Some failures depend on the
+        // loss of one particular datagram. They cannot be shrunk, because the loss depends on all
+        // earlier steps.
         let (plan, kind) = SafetyRule::Promise.run_while_disabled(|| {
             let plans = (1..1_000).map(FaultPlan::generate);
             plans

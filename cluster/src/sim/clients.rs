@@ -1,5 +1,6 @@
 //! Simulates client flows and their synchronisation between balancers. After a failover, the new
-//! owner must have every flow for which the previous owner received its acknowledgement.
+//! owner must still have every flow that it acknowledged as a standby. An acknowledgement counts
+//! only if the previous owner received it.
 //!
 //! This module has its own random number generator, so enabling flows does not otherwise change a
 //! run.
@@ -25,8 +26,8 @@ use crate::ownership::GroupOwnership;
 const LEASE_AND_FLOW_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 /// Maximum interval between two client actions.
 const MAX_CLIENT_ACTION_INTERVAL: SimTime = 40 * MS;
-/// Maximum number of flows per group: more than one batch of a full sync, and few enough for
-/// frequent comparison.
+/// Maximum number of flows per group. With this many flows, a full sync needs several batches. The
+/// flow tables are still small enough to compare often.
 const MAX_FLOWS_PER_GROUP: usize = 24;
 /// Number of flow table slots in one batch of a full sync.
 const FLOW_TABLE_SLOTS_PER_SYNC_BATCH: usize = 8;
@@ -330,8 +331,8 @@ impl World {
             let acknowledged = flows.acknowledged_flows.entry((peer.node, *session)).or_default();
             for owned in &flow_sync.owned_groups {
                 if active.contains(&owned.group) {
-                    // The peer must have every flow that this node created, even if other nodes
-                    // also send flow updates to the peer.
+                    // The peer must have every flow that this node created. This also holds when
+                    // the peer receives flow updates from several nodes.
                     let began_here = |name: &FlowSyncKey| {
                         flows
                             .flow_origins
@@ -349,8 +350,8 @@ impl World {
                     }
                     continue;
                 }
-                // Skip the check if another node has taken over the group, or if the peer is
-                // forwarding for it. In both cases, this node's flow table is out of date.
+                // Skip the check if another node has taken over the group, or if the peer forwards
+                // the group's traffic. In both cases, this node's flow table is out of date.
                 let clock = other.clock_at_sim_time(t);
                 let newest = flows.latest_owner_by_group.get(&owned.group)
                     == Some(&(owned.ownership_epoch, machine.identity.id));
@@ -378,7 +379,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a node that starts answering for a group has every flow that it acknowledged.
+    /// Checks the flow table of a group's new owner. The table must contain every flow that the
+    /// node acknowledged as a standby.
     pub(super) fn check_new_owner_has_flows(&mut self, node: u64, group: GroupId) -> Result<(), String> {
         if self.active_active_groups(node).contains(&group) {
             return Ok(());

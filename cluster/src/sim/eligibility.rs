@@ -161,8 +161,8 @@ fn drained_balancer_takes_over_while_its_peer_has_no_gateway() {
     }
 }
 
-/// A node whose table installer hangs still sends heartbeats and renews its leases. Without stall
-/// detection, it would keep its groups forever.
+/// A node still sends heartbeats and renews its leases while the installation of its forwarding
+/// tables hangs. Without stall detection, the node would keep its groups forever.
 #[test]
 fn owner_with_hung_table_installer_loses_its_group() {
     for seed in 0..10 {
@@ -212,9 +212,9 @@ fn group_returns_to_flapping_preferred_node_only_when_stable() {
         set_link_and_gateway_health(&w, 1, true, None);
         w.run_for(3 * SECOND).unwrap();
     }
-    // The group leaves the preferred node, returns after that node has been up for two seconds, and
-    // leaves again. The preemption delay is then longer than the three seconds for which the node
-    // stays up.
+    // The group moves at most three times: away from the preferred node, back after two seconds of
+    // uptime, and away again. After that, the preemption delay exceeds the node's three seconds of
+    // uptime.
     let moves = first_group_state(&w).epoch - epoch;
     assert!(moves <= 3, "{moves} times:\n{}", w.transcript.join("\n"));
     w.run_for(10 * SECOND).unwrap();

@@ -10,8 +10,8 @@ use super::flow_sync::FlowDatagram;
 use super::time::SimTime;
 use crate::lease::{Heartbeat, PreparedDeathNotice};
 
-/// Maximum number of datagrams queued for a frozen process, modelled on the heartbeats that fit in
-/// a socket buffer.
+/// Maximum number of datagrams queued for a frozen process. This models the number of heartbeats
+/// that fit in a socket buffer.
 pub(super) const MAX_BACKLOG_DATAGRAMS: usize = 256;
 
 /// A message that arrives at a node.
@@ -25,7 +25,7 @@ pub enum IncomingMessage {
     Raft(Box<Message>),
     /// The message stream to a node failed.
     PeerUnreachable(NodeId),
-    /// An encoded death notice, with which a monitor process reports that its daemon has exited.
+    /// An encoded exit notification. A monitor process sends it when the monitored daemon exits.
     DeathNotice(Vec<u8>),
     /// A flow synchronisation datagram, either data or a report.
     FlowSync(Box<FlowDatagram>),
@@ -67,8 +67,9 @@ pub(super) enum Event {
         generation: u64,
         authors: Vec<String>,
     },
-    /// One step in a monitor process's handling of its daemon's exit. The first step stops the data
-    /// path from answering ARP/ND. Every step notifies the other nodes that the daemon has exited.
+    /// A monitor process reacts to the daemon's exit, in several steps. The first step stops the
+    /// data path from answering ARP/ND. Every step notifies the other nodes that the daemon has
+    /// exited.
     MonitorHandlesDaemonExit {
         node: u64,
         dead_process: DeadProcess,

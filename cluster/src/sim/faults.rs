@@ -18,17 +18,18 @@ use crate::timing::Timing;
 
 /// How long the cluster may take to recover after the last fault.
 const MAX_RECOVERY_TIME: SimTime = 6_000 * MS;
-/// The recovery limit for a pair. It is longer because a node that lost its store or stepped down
-/// must rejoin, and a starting node waits for its peer.
+/// How long a two-node cluster may take to recover. It needs longer than other clusters, because a
+/// starting node waits for its peer. A node must also rejoin after losing its store or stepping
+/// down.
 const MAX_PAIR_RECOVERY_TIME: SimTime = 12_000 * MS;
-/// How long the standbys may lack flows after recovery. Peers exchange reports every second and
-/// time out after 3.5 s.
+/// How long flow synchronisation may take after the cluster has recovered. Peers exchange reports
+/// every second and time out after 3.5 s.
 const MAX_FLOW_SYNC_TIME: SimTime = 6_000 * MS;
 /// Only one simulation run in this many encodes its heartbeats to bytes. The other runs pass them
 /// as structs, and a test verifies that the result is the same.
 const ENCODE_HEARTBEATS_EVERY_N_RUNS: u64 = 8;
-/// One simulation run in this many ends with a fault that the cluster can detect only by comparing
-/// the balancers' readiness.
+/// One in this many simulation runs ends with a readiness fault. The cluster can detect such a
+/// fault only by comparing the balancers' readiness.
 const READINESS_FAULT_EVERY_N_RUNS: u64 = 256;
 /// Maximum number of machines in a run, including the ones that join.
 const MAX_MACHINES: u64 = 7;
@@ -205,8 +206,8 @@ fn perform_fault_plan_action(w: &mut World, plan: &FaultPlan, action: &Action) -
                 }
             }
             if let Some(after) = restart_after {
-                // After a quick restart, the node must remember its promises not to vote, or wait
-                // until they expire.
+                // The node may have promised not to vote for a while. After a quick restart, it
+                // must remember that promise or wait for the promise to expire.
                 w.run_for(*after)?;
                 w.start_node(*node)?;
             }
@@ -493,8 +494,9 @@ mod tests {
         }
     }
 
-    /// Returns whether any of the runs fails with the rule disabled. Panics if one of the first ten
-    /// fails with the rule enabled.
+    /// Runs the seeds with the safety rule disabled, and returns whether any run fails. The first
+    /// ten seeds also run with the rule enabled. The function panics if one of those ten runs
+    /// fails.
     fn violation_is_detected(
         rule: SafetyRule,
         mut seeds: std::ops::RangeInclusive<u64>,
@@ -515,8 +517,8 @@ mod tests {
         w.cut_links.extend(a.iter().flat_map(|&a| b.iter().flat_map(move |&b| [(a, b), (b, a)])));
     }
 
-    /// The leader and the other balancer cannot reach each other, and the witness, which reaches
-    /// both, restarts.
+    /// The link between the leader and the other balancer is cut. The witness can still reach both.
+    /// The witness then restarts.
     #[test]
     fn disabling_start_wait_rule_is_detected() {
         let run = |seed| {
@@ -602,8 +604,8 @@ mod tests {
         assert!(violation_is_detected(SafetyRule::ReleaseFirst, 1..=100, run));
     }
 
-    /// A monitor process reports the exit of its daemon so late that the restarted daemon already
-    /// owns the group again.
+    /// A daemon exits and restarts, and its monitor process reports the exit late. By then, the
+    /// restarted daemon owns the group again.
     #[test]
     fn disabling_one_process_rule_is_detected() {
         let run = |seed| {
@@ -612,9 +614,8 @@ mod tests {
             w.kill_with_death_notice(owner, 1_000 * MS);
             w.run_for(20 * MS)?;
             w.start_node(owner)?;
-            // Drop all traffic to the restarted daemon when the monitor process belatedly reports
-            // the old daemon's exit. The restarted daemon then keeps answering ARP/ND until its
-            // lease expires.
+            // Drop all traffic to the restarted daemon at about the time of the late exit report.
+            // The daemon then keeps answering ARP/ND until its lease expires.
             w.run_for((940 + seed % 40) * MS)?;
             w.cut_links.extend((1..=3).filter(|n| *n != owner).map(|n| (n, owner)));
             w.run_for(300 * MS)

@@ -24,10 +24,10 @@ pub struct FlowSyncState {
     /// Number of datagrams sent so far.
     pub(super) sent_datagrams: u64,
     pub(super) next_flow_table_check_at: Instant,
-    /// The log index of the cluster state from which the peer list was taken.
+    /// The peer list comes from the cluster state at this Raft log index.
     pub(super) sync_peers_updated_at_index: Option<u64>,
     pub(super) owned_groups: Vec<GroupOwnership>,
-    /// For each peer, the session ID of the process that receives the flows.
+    /// The session ID of each peer's process. This node sends its flows to that process.
     pub(super) peer_sessions: BTreeMap<NodeId, SessionId>,
     /// The peers that have all of this node's flows.
     pub fully_synced_peers: Vec<NodeId>,
@@ -51,19 +51,19 @@ pub struct SimulatedClientFlows {
     pub(super) clients_active: bool,
     /// Every flow that was ever created.
     pub(super) created_flows: BTreeSet<(FlowSyncKey, BackendId)>,
-    /// For each flow of an `all_active` group: the node and process generation that created it, and
-    /// when.
+    /// The origin of each flow in an `all_active` group, as (node, process generation, creation
+    /// time).
     pub(super) flow_origins: BTreeMap<FlowSyncKey, (u64, u64, SimTime)>,
     /// The flows that clients have closed.
     pub(super) closed_flows: BTreeSet<FlowSyncKey>,
     /// The open flows that each process has acknowledged. A flow is added only when the
     /// acknowledgement reaches the group's owner.
     pub(super) acknowledged_flows: BTreeMap<(NodeId, SessionId), BTreeMap<FlowSyncKey, FlowSyncRecord>>,
-    /// The highest epoch of each VIP group, and the node that started forwarding in that epoch. A
-    /// paused node resumes with its old epoch, and keeps it until it learns of a newer one.
+    /// For each VIP group: the highest epoch, and the node that started forwarding in that epoch. A
+    /// paused node resumes with its old epoch and learns the newer epoch only later.
     pub(super) latest_owner_by_group: BTreeMap<GroupId, (u64, NodeId)>,
-    /// The number of takeovers in which the new owner had acknowledged at least one flow, and the
-    /// total number of those flows.
+    /// Two counters: takeovers with acknowledged flows, and the total number of those flows. A
+    /// takeover counts if the new owner had acknowledged at least one flow.
     pub takeover_and_flow_counts: (u64, u64),
 }
 

@@ -10,7 +10,8 @@ use super::world::World;
 use crate::rules::SafetyRule;
 use crate::store::Store as _;
 
-/// The times at which a monitor process sends the death notice, relative to its first attempt.
+/// The times at which a monitor process reports the daemon's exit. Each time is an offset from the
+/// first attempt.
 const DEATH_NOTICE_SEND_TIMES: [SimTime; 4] = [0, MS, 3 * MS, 7 * MS];
 
 impl World {
@@ -138,7 +139,8 @@ impl World {
         self.schedule_event(until, Event::ResumeNode { node });
     }
 
-    /// Makes each write of a node take `fsync`, for the duration `duration`.
+    /// Slows a node's disk down for `duration`. During that time, each write takes as long as
+    /// `fsync` specifies.
     pub fn slow_down_disk(&mut self, node: u64, fsync: SimTime, duration: SimTime) {
         self.machine(node).fsync_duration_override = Some(fsync);
         self.schedule_event(self.now + duration, Event::DiskRecovered { node });

@@ -54,7 +54,8 @@ pub struct Machine {
     pub wall_clock_offset_ms: i64,
     /// If set, the whole machine and its clock have been halted since this time.
     pub halted_since: Option<SimTime>,
-    /// The evidence from which the machine could detect that it was paused together with its clock.
+    /// The evidence that the machine could use to detect a VM pause. Such a pause also stops the
+    /// machine's clock.
     pub pause_detection: PauseDetectionState,
     /// The number of datagrams that the network card can queue during a halt.
     pub nic_queue_len: usize,
@@ -72,19 +73,18 @@ pub struct Machine {
     pub is_eligible_to_own: bool,
     /// The node's policy in a two-node cluster.
     pub pair_policy: PairPolicy,
-    /// Whether the last applied state is in standalone mode.
+    /// Whether the last applied cluster state indicates standalone mode.
     pub is_standalone_mode: bool,
     /// The simulated time at which the process was started.
     pub process_started_at: SimTime,
-    /// The time of this node's last contact with a majority. A follower has contact when a leader
-    /// that has a majority confirms the follower in a heartbeat. A leader has contact while it has
-    /// a majority.
+    /// The time of this node's last contact with a majority. A leader has contact while a majority
+    /// follows it. A follower has contact when such a leader confirms the follower in a heartbeat.
     pub last_quorum_contact_at: SimTime,
     /// The probe of the service network that is in progress.
     pub service_network_probe: Option<RunningNetworkProbe>,
 }
 
-/// A probe of the service network, with which a node checks on its peer.
+/// A running probe of the service network. A node uses the probe to check on its peer.
 #[derive(Clone, Copy, Debug)]
 pub struct RunningNetworkProbe {
     /// The start time on the node's own clock.
@@ -107,12 +107,11 @@ pub struct Process {
     pub flow_sync: Option<FlowSyncState>,
     /// Pending disk writes in order, each with its simulated completion time.
     pub pending_writes: VecDeque<(StoreWrite, SimTime)>,
-    /// The log index of the last cluster state for which the installation of forwarding tables was
-    /// scheduled.
+    /// The Raft log index of the newest forwarding tables that were scheduled for installation.
     pub scheduled_tables_log_index: u64,
     /// The log index of the last cluster state that the simulator inspected.
     pub applied_log_index: u64,
-    /// The values last written to the transcript: whether the node leads, its term and its voters.
+    /// The Raft status that was last written to the transcript, as (is leader, term, voters).
     pub last_logged_raft_role: (bool, u64, Vec<String>),
 }
 
@@ -175,8 +174,8 @@ impl Machine {
         Instant(self.clock_value_at_boot + shown as u64)
     }
 
-    /// Returns the simulated time at which the machine's clock shows `at`, rounded up and no
-    /// earlier than `now`.
+    /// Converts the machine's clock value `at` to simulated time. The result is rounded up and is
+    /// never earlier than `now`.
     pub fn sim_time_at_clock_value(&self, at: Instant, now: SimTime) -> SimTime {
         let shown = i128::from(at.0.saturating_sub(self.clock_value_at_boot));
         let passed = shown * 1_000_000 / (1_000_000 + i128::from(self.clock_drift_ppm)) + 1;
@@ -198,8 +197,8 @@ impl Machine {
             self.clock_value_at_boot = self.clock_at_sim_time(t).0;
             self.booted_at = t;
             self.halted_since = None;
-            // The node's clock stopped during the pause, so its leases last that much longer until
-            // it detects the pause.
+            // The node's clock stopped during the pause. Until the node detects the pause, its
+            // leases are therefore extended by the length of the pause.
             self.last_quorum_contact_at = self.last_quorum_contact_at.max(t);
             self.record_pause(halted, t);
         }
@@ -244,7 +243,7 @@ impl Machine {
         self.messages_while_frozen.clear();
     }
 
-    /// Returns the voters that a new process would load from disk after a power failure at `t`.
+    /// Returns the voter set that would remain on disk after a power failure at `t`.
     pub fn voters_on_disk(&self, t: SimTime) -> BTreeSet<RaftId> {
         let mut disk = self.disk.clone();
         disk.discard_unsynced_writes();

@@ -1,6 +1,6 @@
-//! Simulates a two-node cluster without a witness. It adds a gateway, probes for the VIPs, and the
-//! service network as a second heartbeat path. Unlike other clusters, this one may have two owners
-//! while it is fully partitioned.
+//! Simulates a two-node cluster without a witness. The simulation adds a gateway, probes for the
+//! VIPs, and a second heartbeat path over the service network. Only a two-node cluster may have two
+//! owners, and only during a full partition.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +15,10 @@ use crate::pair::{self, PairPolicy, ProbeResult};
 
 /// Number of requests in one probe. The probe ends one request interval after the last request.
 const REQUESTS_PER_NETWORK_PROBE: u32 = 4;
-/// How long both nodes may still answer after a partition has healed.
+/// How long a split brain may last after a partition has healed.
 const MAX_SPLIT_BRAIN_TIME: SimTime = 1_000 * MS;
-/// How long both nodes may still answer after a partition has healed, if the network loses or
-/// delays datagrams.
+/// How long a split brain may last after a partition has healed, if the network loses or delays
+/// datagrams.
 const MAX_SPLIT_BRAIN_TIME_WITH_LOSS: SimTime = 4_000 * MS;
 
 impl World {
@@ -64,7 +64,7 @@ impl World {
         checker.check_leases(machines, t, split)
     }
 
-    /// Records since when the two nodes have been able to reach each other. Called after every
+    /// Tracks the time at which the two nodes last became mutually reachable. Called after every
     /// simulation event.
     pub(super) fn track_pair_connectivity(&mut self) {
         if !self.service_network.carries_backup_heartbeats {
@@ -235,9 +235,9 @@ pub fn is_pair_healthy(w: &World) -> bool {
     state.solo.is_none() && leader.raft_core.voters().count() == 2 && votes(1) && votes(2)
 }
 
-/// Returns whether the pair can survive the loss of one disk: both nodes must run and know each
-/// other as voters. Both disks must also record this, because a node that restarts before its
-/// promotion to voter is on disk could not continue alone.
+/// Returns whether the pair can survive the loss of one disk. Both nodes must be running, and both
+/// must list each other as voters in memory and on disk. Otherwise a restarted node could forget
+/// its promotion to voter and be unable to continue alone.
 pub fn pair_can_lose_a_disk(w: &World) -> bool {
     let running: Vec<_> = w.machines.values().filter_map(|m| m.process.as_ref()).collect();
     let own: BTreeSet<_> = running.iter().map(|p| p.raft_core.raft_id()).collect();
@@ -305,9 +305,9 @@ mod tests {
     }
 
     const TEST_GROUP_ID: GroupId = GroupId(1);
-    /// How long a node waits for a peer that vanished without announcing its exit. This equals
-    /// `max_election_timeout`. The next constant is the further time until the VIP group has an
-    /// owner again. It allows for a repeated network probe, the disk writes and one heartbeat.
+    /// How long a node waits when its peer vanishes without an exit notification; this equals
+    /// `max_election_timeout`. The next constant is the additional time until the VIP group has an
+    /// owner again. That time covers a repeated network probe, the disk writes and one heartbeat.
     const PEER_TIMEOUT: SimTime = 180 * MS;
     const MAX_FAILOVER_TIME: SimTime = PEER_TIMEOUT + 100 * MS;
 
@@ -397,8 +397,8 @@ mod tests {
         }
     }
 
-    /// Forms a pair without a gateway and waits until the owner is also the leader. Otherwise a
-    /// survivor would first have to wait for its own lease to expire.
+    /// Forms a pair without a gateway, and waits until the owner is also the leader. If the owner
+    /// were a follower, it would have to wait for its own lease to expire after the leader's death.
     fn pair_with_owner_as_leader(seed: u64) -> World {
         let mut w = form_pair(seed, PairPolicy::Availability);
         w.service_network.nodes_without_gateway.extend([1, 2]);
@@ -502,9 +502,9 @@ mod tests {
         }
     }
 
-    /// Regression test: two nodes that could not decrypt each other's messages both answered
-    /// forever. One had entered standalone mode while the other, already in that mode, was
-    /// restarting.
+    /// Regression test: two nodes could not decrypt each other's messages, and both answered ARP/ND
+    /// forever. The first node was in standalone mode and restarted. The second node entered
+    /// standalone mode during that restart.
     #[test]
     fn restarted_standalone_node_waits_while_its_peer_answers() {
         for seed in 0..20 {
@@ -608,8 +608,9 @@ mod tests {
         }
     }
 
-    /// After a planned stop the process has certainly exited, and the node's next process cannot
-    /// own a group without its peer.
+    /// After a graceful shutdown, the peer can safely continue alone. The stopped process has
+    /// certainly exited. Even after a restart, the stopped node cannot own a group without the
+    /// peer.
     #[test]
     fn safety_policy_lets_peer_continue_after_graceful_shutdown() {
         for seed in 0..20 {
@@ -652,9 +653,9 @@ mod tests {
         }
     }
 
-    /// Regression test from a random seed: a node in standalone mode restarted with an acknowledged
-    /// change that was in its log but not yet applied. The node then rejoined its peer without
-    /// saving that change, and the change was lost.
+    /// Regression test from a random seed: a node restarted in standalone mode. Its log held an
+    /// acknowledged change that was not yet applied. The node then rejoined its peer without saving
+    /// that change, and the change was lost.
     #[test]
     fn standalone_changes_are_saved_as_orphaned_after_restart() {
         for seed in 0..20 {

@@ -1,5 +1,5 @@
-//! The information from which a simulated machine can detect that it was paused together with its
-//! clock.
+//! The information that lets a simulated machine detect a VM pause. Such a pause also stops the
+//! machine's clock.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use crate::time::Instant;
 pub struct PauseDetectionState {
     /// A pause that the machine cannot have detected yet, because no heartbeat has revealed it.
     pub(super) undetected_pause: Option<MachinePause>,
-    /// The latest heartbeat timestamp that each peer process has echoed back to this machine. Each
-    /// is stored with the peer's own clock value at that time.
+    /// For each peer process: the latest of this machine's heartbeat timestamps that the peer has
+    /// echoed. Each entry also holds the peer's clock value at the time of the echo.
     pub(super) echoed_timestamps_by_peer: BTreeMap<u64, (Instant, Instant)>,
     /// Pause detection ignores an echoed heartbeat timestamp that is older than this time.
     pub(super) ignore_timestamps_before: Instant,
-    /// Whether the heartbeat that was just read proves the pause.
+    /// Whether the last received heartbeat proves that the machine was paused.
     pub(super) pause_detected: bool,
 }
 

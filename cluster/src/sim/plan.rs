@@ -136,7 +136,8 @@ pub enum Action {
         /// The affected node.
         node: u64,
     },
-    /// Restarts a process with a corrupt store, which it moves aside before starting empty.
+    /// Corrupts a node's store and restarts the process. The process moves the corrupt store aside
+    /// and starts with an empty store.
     CorruptStore {
         /// The affected node.
         node: u64,
@@ -195,7 +196,8 @@ pub enum Action {
     },
     /// A client requests a configuration change.
     Change {
-        /// The node that receives the request, unless `leader` is set and there is a leader.
+        /// The node that receives the request. If `leader` is set and the cluster has a leader, the
+        /// leader receives the request instead.
         node: u64,
         /// Whether to send the request to the leader instead, if there is one.
         leader: bool,
@@ -322,9 +324,9 @@ impl FaultPlan {
         1 + r.below(self.roles.len() as u64)
     }
 
-    /// Randomly adds a node restart after a link cut, at about the time when the election timeouts
-    /// of the two separated nodes expire. If the restarted node can reach both of them, the restart
-    /// makes it forget which one was its leader.
+    /// Randomly adds a step that restarts a third node after a link cut. The restart roughly
+    /// coincides with the election timeouts of the two separated nodes. The third node may still
+    /// reach both, but it forgets which of them was its leader.
     fn voter_restart_step(&self, r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
         let Action::Cut { from, to, .. } = action else { return None };
         let timing = self.timing_profile.timing();
@@ -396,7 +398,8 @@ pub(super) fn seed_is_active_active(seed: u64) -> bool {
 }
 
 /// Randomly adds a step that kills the leader. The step runs during the handover of a VIP group, or
-/// just after a link cut has made two nodes consider each other dead.
+/// just after a link cut. In the second case, the two separated nodes already consider each other
+/// dead.
 fn leader_death_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let after = match action {
         Action::Switchover { .. } | Action::ToggleEligibility { .. } => r.below(20 * MS),
@@ -409,8 +412,8 @@ fn leader_death_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
         .then_some(FaultPlanStep { delay: after, action: Action::KillLeader { notice_after, restart_after } })
 }
 
-/// Randomly adds a step that drops a restarted node's incoming traffic. The step runs just before a
-/// slow monitor process reports the exit of the node's previous daemon.
+/// Randomly adds a step that drops all traffic to a restarted node. The step applies when the
+/// monitor process is slow to report the old daemon's exit. It runs just before that report.
 fn random_message_drop_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let Action::Kill { node, notice_after: Some(notice_delay), restart_after: Some(restart_after) } = *action
     else {

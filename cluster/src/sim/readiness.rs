@@ -1,6 +1,6 @@
-//! Simulates faults that leave a balancer running but unable to serve, and checks the liveness
-//! invariant of [`crate::readiness`]: if any balancer could serve a group, such a balancer soon
-//! owns it.
+//! Simulates faults that leave a balancer running but unable to serve. It also checks the liveness
+//! invariant of [`crate::readiness`]. If any balancer can serve a group, the group must soon have a
+//! working owner.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,24 +17,23 @@ use crate::readiness::{
 const TEST_GROUP_ID: GroupId = GroupId(1);
 /// The interval at which the nodes measure their readiness signals.
 const READINESS_MEASURE_INTERVAL: SimTime = 100 * MS;
-/// Each node notices a change after a fixed delay of up to this long.
+/// The maximum time that a node needs to notice a change. Each node has its own fixed delay.
 const MAX_DETECTION_DELAY: SimTime = 1_000 * MS;
-/// How long a node's readiness stays uncertain after it loses or regains connectivity to the
-/// backends. This models the time that health checks need to reach their `fall` or `rise`
-/// threshold.
+/// How long a node's readiness stays uncertain after its path to the backends breaks or recovers.
+/// This models the time that health checks need to reach their `fall` or `rise` threshold.
 const READINESS_UNCERTAIN_DURATION: SimTime = 2_000 * MS;
-/// The time after a fault within which the group must move to a balancer that can serve it.
+/// The maximum failover time after a fault. By then, the group must be on a balancer that can serve
+/// it.
 const MAX_FAILOVER_TIME: SimTime = 5_000 * MS;
 /// The maximum number of owner changes after a single fault.
 const MAX_OWNER_CHANGES: u64 = 2;
 
-/// The simulated network path from one balancer to the backends, and the readiness that the
-/// balancer derives from it.
+/// The simulated network path from one balancer to the backends. It also holds the balancer's
+/// resulting readiness.
 struct BackendPath {
     readiness_tracker: GroupReadinessTracker,
     detection_delay: SimTime,
-    /// The time of each change of the path's state, with `true` if the path broke and `false` if it
-    /// was repaired.
+    /// The times at which the path broke (`true`) or was repaired (`false`).
     break_and_repair_times: Vec<(SimTime, bool)>,
 }
 

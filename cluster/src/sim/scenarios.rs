@@ -20,7 +20,8 @@ fn form_test_cluster(seed: u64, roles: &[Role], groups: u32) -> World {
     super::faults::form_cluster(seed, roles, groups).unwrap()
 }
 
-/// Runs for `duration` and returns the longest time in which no node answered for the group.
+/// Runs the simulation for `duration` and returns the longest outage. During an outage, no node
+/// answers ARP/ND for the group.
 fn longest_outage(w: &mut World, duration: SimTime) -> SimTime {
     let (mut longest, mut since) = (0, None::<SimTime>);
     let end = w.now + duration;
@@ -109,8 +110,8 @@ fn failover_takes_little_more_than_an_election() {
     assert!(median <= 190 && longest <= 250, "median {median} ms, longest {longest} ms");
 }
 
-/// Returns the outage after the death of the owner's process for each of 60 seeds, sorted in
-/// ascending order.
+/// Kills the owner's process and measures the outage, once for each of 60 seeds. Returns the
+/// outages in ascending order.
 fn outages_after_death(die: impl Fn(&mut World, u64)) -> Vec<SimTime> {
     let gap = |seed: u64| {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
@@ -193,7 +194,7 @@ fn new_leader_waits_for_grants_of_dead_leader_to_expire() {
     );
 }
 
-/// A death notice for the previous process must not be applied to the process that replaced it.
+/// A late exit notification for a node's old process must not affect the restarted process.
 #[test]
 fn late_death_notice_does_not_affect_restarted_process() {
     for seed in 0..20 {
@@ -488,8 +489,8 @@ fn join_and_leave_requests_survive_a_leader_failure() {
     );
 }
 
-/// Regression test: a lagging node whose new leader was killed started an election while it was
-/// still writing a snapshot, which crashed its process.
+/// Regression test: a lagging node was still writing a snapshot when its new leader was killed. The
+/// node started an election during the write and crashed.
 #[test]
 fn a_node_whose_snapshot_is_being_written_does_not_campaign() {
     let roles = [Role::Balancer, Role::Balancer, Role::Witness, Role::Balancer, Role::Witness];
@@ -644,7 +645,7 @@ fn node_with_lost_disk_rejoins_as_new_voter() {
 #[test]
 fn nodes_join_and_leave_while_running() {
     let mut w = form_test_cluster(2, &PAIR_AND_WITNESS, 2);
-    // Add a fourth machine that the other nodes do not list.
+    // Add a fourth machine. It is not in the node files of the other nodes.
     let four = Machine::new(4, Role::Balancer, &[1, 2, 3, 4], Timing::default());
     let identity = four.identity.clone();
     w.machines.insert(4, four);
@@ -655,7 +656,7 @@ fn nodes_join_and_leave_while_running() {
     w.submit_request(leader, Request::Join { node: identity, requested_by: "operator".to_owned() }).unwrap();
     w.run_for(1_000 * MS).unwrap();
     assert_eq!(w.node_process(4).unwrap().raft_core.voters().count(), 4);
-    // The first two balancers leave, whichever of them is the leader.
+    // The first two balancers leave the cluster, even if one of them is the leader.
     for gone in [1, 2] {
         for _ in 0..3 {
             let leader = w.leader().unwrap();
@@ -763,8 +764,8 @@ fn full_disks_on_a_majority_do_not_interrupt_traffic() {
     }
 }
 
-/// Timers in the log, such as a drain or a confirmation timeout, must continue after a restart and
-/// not start over.
+/// Replicated timers must continue after a restart and not start over. Examples are drain deadlines
+/// and confirmation timeouts.
 #[test]
 fn confirmation_timeout_continues_across_restart() {
     let mut w = form_test_cluster(1, &PAIR_AND_WITNESS[..1], 1);
@@ -786,9 +787,9 @@ fn confirmation_timeout_continues_across_restart() {
     assert!(!pending(&w));
 }
 
-/// The node that created the cluster dies before the other nodes have received its snapshot, so
-/// they eventually form their own cluster. When the first node returns, it must not replicate its
-/// log into their cluster.
+/// A node creates the cluster and dies before the other nodes receive its snapshot. The other nodes
+/// eventually form their own cluster. When the first node returns, it must not replicate its log
+/// into their cluster.
 #[test]
 fn two_clusters_with_one_secret_do_not_interfere() {
     let mut met = 0;
@@ -823,8 +824,8 @@ fn nodes_wait_for_a_stalled_founder() {
         (1..=3).try_for_each(|id| w.start_node(id)).unwrap();
         assert!(w.run_until(10_000 * MS, |w| w.leader().is_some()).unwrap(), "seed {seed}");
         let founder = w.leader().unwrap();
-        // Pause the node that created the cluster for long enough to be considered dead. Each seed
-        // starts the pause at a different point while that node admits the others.
+        // Pause the node that created the cluster until the other nodes consider it dead. Each seed
+        // starts the pause at a different stage of cluster formation.
         w.run_for(seed * 2 * MS).unwrap();
         w.freeze_process(founder, (100 + 60 * seed) * MS);
         let whole = |w: &World| {
@@ -834,8 +835,8 @@ fn nodes_wait_for_a_stalled_founder() {
     }
 }
 
-/// Pauses the owner together with its clock. Returns how long two nodes answered after it resumed,
-/// and the longest time after that in which no node answered.
+/// Pauses the owner's machine and clock, and then resumes them. Returns two durations from after
+/// the pause: the total time with two owners, and the longest time with no owner.
 fn measure_owner_pause_impact(
     w: &mut World,
     owner: u64,

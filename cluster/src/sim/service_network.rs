@@ -13,9 +13,9 @@ pub struct ServiceNetwork {
     pub cut_links: BTreeSet<(u64, u64)>,
     /// The nodes that cannot reach the gateway.
     pub nodes_without_gateway: BTreeSet<u64>,
-    /// The time since which the two nodes have been able to reach each other.
+    /// The time at which the two nodes last became mutually reachable.
     pub(super) pair_connected_since: Option<SimTime>,
-    /// The longest time for which both nodes answered for one address although they could reach
-    /// each other.
+    /// The longest time for which both nodes answered ARP/ND for the same address. Time during a
+    /// partition does not count.
     pub longest_split_brain: SimTime,
 }

@@ -1,5 +1,5 @@
-//! Models when a machine can detect that it was paused together with its clock, and so how long it
-//! may still act as an owner after it resumes.
+//! Models when a machine can detect a VM pause, which also stops the machine's clock. This
+//! determines how long the resumed machine may still act as an owner.
 //!
 //! Leases cannot account for a stopped clock, and the machine cannot detect the pause on its own.
 //! The safety guarantee is therefore weaker: a stale owner stops as soon as it reads a heartbeat
@@ -17,8 +17,8 @@ use super::world::World;
 use crate::lease::Heartbeat;
 use crate::time::Instant;
 
-/// The number of lease durations for which the timestamps of a heartbeat and its reply can be used
-/// to compare two clocks. Older timestamps are unreliable because of clock drift.
+/// The maximum age of a clock sample, in lease durations. A sample compares two clocks through the
+/// timestamps of a heartbeat and its reply. Clock drift makes older samples unreliable.
 const CLOCK_SAMPLE_MAX_LEASE_PERIODS: u32 = 2;
 
 impl Machine {
@@ -44,8 +44,8 @@ impl Machine {
         let (me, cluster, timeline) =
             (p.instance_id, p.raft_core.cluster_id(), p.raft_core.applied_state().timeline);
         if let Some(pause) = self.pause_detection.undetected_pause {
-            // The sender's clock may have been paused too, so measure how much the offset between
-            // the two clocks has grown since their last exchange of timestamps.
+            // The sender's clock may have been paused too. Therefore compare the current offset
+            // between the two clocks with the offset at the last timestamp exchange.
             let ahead = |theirs: Instant, ours: Instant| i128::from(theirs.0) - i128::from(ours.0);
             let lease = self.timing.lease_duration;
             let clock_jumped =
@@ -82,9 +82,9 @@ impl Machine {
 }
 
 impl World {
-    /// Marks the VM pause of `node` as detected if the last heartbeat revealed it. From then on,
-    /// the invariant checks no longer tolerate the node as a second owner. Call this after the node
-    /// has handled the heartbeat.
+    /// Marks the VM pause of `node` as detected if the last heartbeat revealed the pause. From then
+    /// on, the invariant checks no longer tolerate the node as a second owner. Call this after the
+    /// node has handled the heartbeat.
     pub(super) fn clear_pause_once_detected(&mut self, node: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);

@@ -40,7 +40,8 @@ pub struct World {
     pub service_network: ServiceNetwork,
     /// The nodes that an operator has removed from the cluster.
     pub removed_nodes: BTreeSet<u64>,
-    /// The Raft message types for which the simulated network drops the next datagram.
+    /// Raft message types to drop. The simulated network drops the next datagram of each listed
+    /// type.
     pub message_types_to_drop: Vec<MessageType>,
     /// The node that last announced each group. Clients send their traffic to it.
     pub last_vip_announcer_by_group: BTreeMap<GroupId, u64>,
@@ -60,8 +61,9 @@ pub struct World {
     pub first_group_is_active_active: bool,
     /// The number of heartbeats sent, and their total size if they are encoded.
     pub heartbeat_stats: (u64, u64),
-    /// Whether heartbeats are encoded to bytes and decoded again. This takes a third of the run
-    /// time and does not affect the result, so large batches enable it only for some runs.
+    /// Whether heartbeats are encoded to bytes and decoded again. Encoding takes a third of the run
+    /// time and does not affect the result. Large batches of seeds therefore enable it only for
+    /// some runs.
     pub encode_heartbeats: bool,
     /// Pending events as (time, sequence number, index into `events`).
     event_queue: BinaryHeap<Reverse<(SimTime, u64, usize)>>,
@@ -178,7 +180,8 @@ impl World {
         })
     }
 
-    /// Returns the node with the highest term that considers itself the leader.
+    /// Returns the node that considers itself the leader. If several nodes do, the one with the
+    /// highest term wins.
     pub fn leader(&self) -> Option<u64> {
         let leaders = self.machines.iter().filter_map(|(id, m)| Some((m.process.as_ref()?, *id)));
         leaders
@@ -473,8 +476,8 @@ impl World {
         self.exchange_flows(node)?;
         loop {
             let Some(p) = &mut self.machine(node).process else { return Ok(()) };
-            // Handle lease outputs first, because Raft messages may depend on the leases that the
-            // data path has received.
+            // Handle the outputs of the lease state machine first. A Raft message may rely on a
+            // lease update that must already be in the data path.
             let next = p.lease_core.lock().expect("no panic").poll_output();
             if let Some(output) = next {
                 self.process_lease_output(node, output)?;

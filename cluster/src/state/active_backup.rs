@@ -27,7 +27,7 @@ pub enum BackendRole {
     Standby,
     /// The backend gets all new connections.
     Active,
-    /// The backend was active when its drain began, and keeps its open connections.
+    /// The previously active backend, which is now draining. It keeps its open connections.
     Draining,
 }
 

@@ -70,8 +70,8 @@ impl State {
         Ok(self.build_command_outcome(true))
     }
 
-    /// Records which events and warnings were sent to the alert receivers. A record that is older
-    /// than the stored one is ignored.
+    /// Records which events and warnings were sent to the alert receivers. The update is ignored if
+    /// the stored record is newer.
     pub(super) fn record_reported_alerts(&mut self, reported: &ReportedAlerts) -> CommandOutcome {
         let Some(alerts) = self.alerts.as_deref().filter(|a| a.reported.index <= reported.index) else {
             return self.build_command_outcome(false);

@@ -223,8 +223,8 @@ impl State {
                 let member = self.members.remove(at);
                 let data = EventData::NodeLeft { raft_id: HexId(*raft_id) };
                 let node = member.node.id;
-                // A removed node's proxy can no longer be reported as down, so remove it from the
-                // list of running proxies now.
+                // Remove the node from the list of running proxies now. After the node has left,
+                // nothing can report its proxy as down.
                 self.proxies.retain(|proxy| self.members.iter().any(|m| m.node.id == *proxy));
                 self.drained.retain(|drained| self.members.iter().any(|m| m.node.id == *drained));
                 let request = self.leaving.iter().position(|l| l.node == node);
@@ -266,8 +266,8 @@ impl State {
     }
 
     /// Rejects a new service if earlier releases would see a `client_ca` conflict with an existing
-    /// service. A [relaxed] validation rule now allows the combination. However, earlier releases
-    /// would reject the command, and all nodes must reach the same result.
+    /// service. This release has a [relaxed] validation rule that allows the combination. However,
+    /// earlier releases would reject the command, and all nodes must reach the same result.
     fn check_service_backward_compatible(&self, service: &domain::Service) -> Result<(), Rejection> {
         let mut services = self.document().services;
         let before = relaxed_rules::has_conflicting_catchall_client_ca(&services);
@@ -311,9 +311,9 @@ impl State {
         Ok(outcome)
     }
 
-    /// Returns the active configuration, to be restored if `document` is rolled back. If `document`
-    /// changes a backend's administrative state or removes the backend, the result includes that
-    /// backend's current administrative state.
+    /// Returns the active configuration, which a rollback of `document` restores. `document` may
+    /// remove a backend or change the backend's administrative state. For each such backend, the
+    /// result includes the current administrative state.
     fn config_for_rollback(&self, document: &Document) -> Document {
         let mut previous = self.document();
         let new_services: BTreeMap<&str, &domain::Service> =
@@ -560,8 +560,8 @@ impl State {
             let is_changed = |s: &ServiceState| {
                 let differs =
                     |b: &super::BackendState| by_id.get(&b.id).is_some_and(|v| v.health != b.health);
-                // As a fast path, skip a service if no updated backend has an ID between the
-                // service's lowest and highest backend ID.
+                // Fast path: first compute the range of the service's backend IDs. Skip the service
+                // if no updated backend is in that range.
                 let ids = || s.configured_backends().map(|b| b.id);
                 let between = ids().min().zip(ids().max());
                 between.is_some_and(|(first, last)| by_id.range(first..=last).next().is_some())

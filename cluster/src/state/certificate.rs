@@ -14,8 +14,8 @@ pub struct Certificate {
     /// The issuer's name, or empty if it is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub issuer: String,
-    /// Whether this is a self-signed placeholder, which is presented until the ordered certificate
-    /// is issued.
+    /// Whether this is a self-signed placeholder. Clients get the placeholder until the CA issues
+    /// the real certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stands_in: bool,
     /// The chain and private key, encrypted with the cluster secret and encoded as text.

@@ -40,9 +40,8 @@ pub struct ProposalId {
 /// the same result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Command {
-    /// The ID that lets the state machine detect a retried command. Commands that the leader issues
-    /// automatically need no ID, because their epoch or log index already prevents a second
-    /// application.
+    /// The ID that lets the state machine detect a retried command. The leader's automatic commands
+    /// need no ID. They carry an epoch or log index, which prevents them from being applied twice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<ProposalId>,
     /// The operator who requested the change, or `cluster` for the leader's own decisions.
@@ -71,8 +70,8 @@ impl Command {
         Command { id: None, who, wall_ms, change }
     }
 
-    /// Encodes the command. The first byte is the lowest replication format that can express it
-    /// (see [`super::formats`]).
+    /// Encodes the command. The first byte is the lowest replication format version that supports
+    /// the command (see [`super::formats`]).
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![formats::FIRST_REPLICATION_FORMAT];
         serde_json::to_writer(&mut out, self).expect(
@@ -86,8 +85,8 @@ impl Command {
         out
     }
 
-    /// Returns the path of the first setting in an encoded command that replication format `format`
-    /// cannot express, such as `document.services[].new`.
+    /// Checks an encoded command against the replication format version `format`. Returns the path
+    /// of the first unsupported setting, such as `document.services[].new`.
     pub(crate) fn first_unsupported_setting(encoded: &[u8], format: u8) -> Option<String> {
         let (&needed, json) = encoded.split_first()?;
         let Some(place) = formats::COMMAND_KEYS_BY_FORMAT.first_unknown_key(json, format) else {
@@ -101,8 +100,8 @@ impl Command {
         Some(place.split_once('.').map_or(place, |(_, inner)| inner).to_owned())
     }
 
-    /// Returns the path of the first setting in `document` that the previous release does not
-    /// support.
+    /// Checks whether the previous release supports `document`. Returns the path of the first
+    /// unsupported setting.
     pub fn first_setting_previous_release_lacks(document: Document) -> Option<String> {
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         Command::first_unsupported_setting(
@@ -146,8 +145,8 @@ pub enum Change {
         /// The revision to confirm. It must be the one that awaits confirmation.
         revision: u64,
     },
-    /// Undoes the change that awaits confirmation, at an operator's request or when its time
-    /// expires.
+    /// Undoes the change that awaits confirmation. This happens at an operator's request or when
+    /// the confirmation timeout expires.
     Rollback {
         /// The configuration revision that awaits confirmation.
         revision: u64,
@@ -200,12 +199,13 @@ pub enum Change {
         backend: String,
         /// The backend's new administrative state.
         admin: AdminState,
-        /// For a drain, the time after which the backend is disabled even if it still has flows,
-        /// from 1 s to 7 days. Without it, the backend keeps draining until an operator changes its
-        /// state.
+        /// The drain deadline, from 1 s to 7 days. After this time, the backend is disabled even if
+        /// it still has flows. Without a deadline, the backend keeps draining until an operator
+        /// changes its state.
         deadline_ms: Option<u64>,
     },
-    /// Sets the administrative state of every backend with one address, in all services.
+    /// Sets the administrative state of all backends that share the given IP address, across all
+    /// services.
     MachineAdmin {
         /// The IP address that the backends on the machine share.
         address: IpAddr,
@@ -253,7 +253,7 @@ pub enum Change {
         stand_in: Certificate,
     },
 
-    /// Updates the address of the backends whose DNS name now resolves to a different address.
+    /// Updates backend addresses after their DNS name has resolved to a new address.
     ServerMoved {
         /// The DNS name of the backends.
         dns_name: String,
@@ -267,7 +267,7 @@ pub enum Change {
     /// Sets the backends that DNS lists for a service. Backends that DNS no longer lists get no new
     /// connections.
     PoolResolved {
-        /// The service's ID. A service with several VIPs is identified by the ID for its first VIP.
+        /// The service's ID. A service has one ID per VIP, and this field holds the first VIP's ID.
         service: ServiceId,
         /// The `backend_dns` value that was resolved. The change is rejected if the service now has
         /// a different value.
@@ -278,7 +278,7 @@ pub enum Change {
     /// Records the progress or outcome of an attempt to obtain a certificate through ACME.
     OrderProgress {
         /// The updated certificate order. It carries the Raft log index of the order's previous
-        /// change, and the update is rejected if the order has changed again since then.
+        /// change. The update is rejected if the stored order has changed since that index.
         order: CertificateOrder,
         /// The new certificate, if the CA has issued it.
         issued: Option<Certificate>,
@@ -305,7 +305,7 @@ pub enum Change {
     },
     /// Removes backends that left DNS and have finished draining.
     PoolDrainExpired {
-        /// The service's ID. A service with several VIPs is identified by the ID for its first VIP.
+        /// The service's ID. A service has one ID per VIP, and this field holds the first VIP's ID.
         service: ServiceId,
         /// The backends to remove. A backend is kept if it has returned to DNS.
         backends: Vec<BackendId>,
@@ -344,8 +344,8 @@ pub enum Change {
         /// backends have already reached this step.
         shares: u32,
     },
-    /// Discards a service's previous Maglev table once no flow from before the last weight change
-    /// can remain. This ends the service's weight transition.
+    /// Discards a service's previous Maglev table, which ends the service's weight transition. This
+    /// happens once all flows from before the last weight change must have ended.
     Settle {
         /// The ID of the service or proxy listener whose weight transition ends.
         service: ServiceId,
@@ -354,15 +354,15 @@ pub enum Change {
         /// have changed again since then.
         changed_index: u64,
     },
-    /// Makes addresses that were removed from a VIP group available to other groups
-    /// ([`super::ReservedAddress`]). The leader proposes this when the former owner can no longer
-    /// answer for them: it has installed forwarding tables without the addresses, or its last lease
-    /// has expired.
+    /// Releases reserved addresses ([`super::ReservedAddress`]) for use by other VIP groups. The
+    /// leader proposes this once the former owner can no longer answer for the removed addresses.
+    /// Either that owner has installed forwarding tables without them, or its last lease has
+    /// expired.
     Free {
         /// The node that held the addresses.
         node: NodeId,
-        /// The command frees only the addresses that were removed from their VIP group at or before
-        /// this Raft log index.
+        /// A Raft log index. The command frees an address only if the address left its VIP group at
+        /// or before this index.
         up_to_index: u64,
     },
 
@@ -439,7 +439,8 @@ pub enum Change {
     },
 
     // --- Operator requests for membership ---
-    /// Allows a node to join the cluster as soon as heartbeats with this identity arrive.
+    /// Allows a node to join the cluster. The node joins as soon as it sends heartbeats with the
+    /// given identity.
     NodeJoin {
         /// The identity (ID, name, role and address) that the joining node must have.
         #[serde(with = "super::member::identity")]
@@ -474,16 +475,16 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns the path of the first setting in this change that is too new for the replication
-    /// format version `format`, or `None` if there is no such setting. Version 0 is treated as the
-    /// first version.
+    /// Checks this change against the replication format version `format`. Returns the path of the
+    /// first unsupported setting, or `None` if all settings are supported. Version 0 is treated as
+    /// the first version.
     pub fn first_unsupported_setting(&self, format: u8) -> Option<String> {
         Command::first_unsupported_setting(&Command::from_leader(0, self.clone()).encode(), format)
     }
 
-    /// Returns a setting in this change that earlier releases reject, because it needs a
-    /// [relaxed](super::relaxed_rules) validation rule. If there are several, returns the one that
-    /// needs the newest replication format.
+    /// Returns a setting that earlier releases would reject in this change. Such a setting is valid
+    /// only under a [relaxed](super::relaxed_rules) validation rule. If there are several, returns
+    /// the one that needs the newest replication format.
     fn setting_older_releases_reject(&self) -> Option<relaxed_rules::SettingOlderReleasesReject> {
         match self {
             Change::Apply { document, .. } => {
@@ -604,7 +605,7 @@ pub enum Rejection {
         /// The revision that awaits confirmation.
         revision: u64,
     },
-    /// The revision to confirm or roll back does not await confirmation.
+    /// The request tried to confirm or roll back a revision that is not awaiting confirmation.
     #[error(
         "revision: {revision}: this revision does not await confirmation (pending: {waiting}); it may have been rolled back already"
     )]

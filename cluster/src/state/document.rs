@@ -1,5 +1,5 @@
-//! Activates a whole configuration, preserving the state of the groups, services and backends that
-//! remain, and computes the differences.
+//! Activates a whole configuration and computes the differences from the previous configuration.
+//! Groups, services and backends keep their state if they are in both.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +25,8 @@ use super::renamed_groups::{group_addresses, renamed_groups};
 use super::slow_start::rescale_backend_weights;
 use super::validate::{ValidationContext, validate};
 
-/// The size of the data path's lease table, which is indexed by group ID modulo this number. No two
-/// existing groups may map to the same index.
+/// The number of slots in the data path's lease table. A group's slot is its ID modulo this number.
+/// No two existing groups may share a slot.
 const LEASE_TABLE_SLOTS: u32 = 256;
 
 impl State {
@@ -109,8 +109,8 @@ impl State {
             let left = group.addresses().filter(|a| !kept.contains(a));
             self.held.extend(left.map(|address| ReservedAddress { address, node, index }));
         }
-        // An address that was removed from a VIP group stays reserved for that group's owner. End
-        // the reservation if the address now belongs to another group with the same owner.
+        // When an address is removed from a VIP group, it stays reserved for that group's owner.
+        // End the reservation if the same node now owns the address through another group.
         let groups = &self.groups;
         self.held.retain(|h| {
             !groups.iter().any(|g| g.owner == Some(h.node) && g.addresses().any(|a| a == h.address))
@@ -208,8 +208,8 @@ impl State {
     }
 }
 
-/// The key that matches a service in the old configuration with one in the new configuration. It
-/// may include the service's name, a VIP, and its ports and protocol.
+/// The key for matching services between the old and new configurations. It has three optional
+/// parts: the service's name, a VIP, and the ports with the protocol.
 type ServiceKey<'s> = (Option<&'s str>, Option<IpAddr>, Option<(Ports, Protocol)>);
 
 /// Finds the previous state of each service in the new configuration, so that the service's
@@ -418,8 +418,8 @@ impl DiffBuilder {
         }
     }
 
-    /// Adds a diff line if the value of a configuration key has changed. It compares the actual
-    /// values, because the diff displays only the length of a long text.
+    /// Adds a diff line if the value of a configuration key has changed. The comparison uses the
+    /// actual values, not their displayed form. For a long text, the diff displays only the length.
     fn add_line_if_value_changed<T: DiffDisplay + PartialEq>(
         &mut self,
         path: &str,

@@ -9,8 +9,8 @@ use komainu_proto::domain::{AdminState, Health};
 use super::model::{BackendState, ServiceState};
 
 impl ServiceState {
-    /// Returns how many backends the service lacks to reach `expected_backends`, or 0 if the key is
-    /// not set. A backend that is disabled or awaits its first check is not missing.
+    /// Returns how many backends the service is short of `expected_backends`, or 0 if that setting
+    /// is absent. A backend counts as present if it is disabled or awaits its first health check.
     pub fn expected_backends_shortfall(&self) -> u32 {
         let Some(expected) = self.config.expected_backends else { return 0 };
         let present = self

@@ -45,8 +45,8 @@ pub enum DecodeError {
     Damaged(String),
 }
 
-/// The JSON key paths that one version of the replication format allows, each with its allowed enum
-/// values.
+/// The JSON key paths that one version of the replication format allows. Each path maps to its
+/// allowed enum values.
 struct AllowedJsonKeys(BTreeMap<&'static str, &'static str>);
 
 /// The allowed JSON keys and enum values for each older version of the replication format. The
@@ -55,7 +55,7 @@ pub(super) struct JsonKeysByFormatVersion(
     [AllowedJsonKeys; (NEWEST_REPLICATION_FORMAT - FIRST_REPLICATION_FORMAT) as usize],
 );
 
-/// The keys and keywords that commands may contain in each earlier replication format.
+/// The JSON keys and enum values that commands may contain in each earlier replication format.
 pub(super) static COMMAND_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = LazyLock::new(|| {
     JsonKeysByFormatVersion([
         AllowedJsonKeys::parse(include_str!("../../formats/v1-command-keys.txt")),
@@ -66,7 +66,8 @@ pub(super) static COMMAND_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = La
         AllowedJsonKeys::parse(include_str!("../../formats/v6-command-keys.txt")),
     ])
 });
-/// The keys and keywords that the state may contain in each earlier replication format.
+/// The JSON keys and enum values that the replicated state may contain in each earlier replication
+/// format.
 pub(super) static STATE_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = LazyLock::new(|| {
     JsonKeysByFormatVersion([
         AllowedJsonKeys::parse(include_str!("../../formats/v1-state-keys.txt")),
@@ -79,7 +80,7 @@ pub(super) static STATE_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = Lazy
 });
 
 impl AllowedJsonKeys {
-    /// Parses a list in which each line has a key path, optionally followed by its keywords.
+    /// Parses a list of JSON key paths, one per line. The allowed enum values may follow each path.
     fn parse(text: &'static str) -> AllowedJsonKeys {
         AllowedJsonKeys(text.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect())
     }

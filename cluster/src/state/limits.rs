@@ -18,26 +18,27 @@ pub const MAX_BACKENDS_PER_SERVICE: usize = 1000;
 /// The maximum number of backends in all services. This bounds the size of the state in memory
 /// (about 40 MB) and in snapshots.
 pub const MAX_BACKENDS_TOTAL: usize = 100_000;
-/// The number of backends that DNS can add to a service without `backend_dns_max`.
+/// The maximum number of backends that DNS discovery can add to a service when `backend_dns_max` is
+/// not set.
 pub const DEFAULT_MAX_DNS_BACKENDS: usize = 64;
 /// The maximum sum of `backend_dns_max` over all services. The eBPF maps can hold twice this
-/// number, which leaves capacity for backends that are draining after their removal from DNS.
+/// number. The extra capacity is for backends that have left DNS and are still draining.
 pub const MAX_DNS_BACKENDS_TOTAL: usize = 8192;
 /// The number of earlier configurations that are kept for `restore`.
 pub const MAX_HISTORY_REVISIONS: usize = 64;
 /// The maximum total number of services and backends in the configuration history. Without this
 /// limit, many revisions of a large configuration would inflate every Raft snapshot.
 pub const MAX_CONFIG_HISTORY_OBJECTS: usize = 200_000;
-/// The number of events in the replicated state, which covers a few hours on a busy cluster. Older
-/// events are in the log.
+/// The maximum number of events in the replicated state. On a busy cluster, this many events cover
+/// a few hours. Older events are in the log.
 pub const MAX_EVENTS: usize = 1024;
 /// The number of command results that are stored, so that a retried proposal gets its original
 /// result. Retries arrive within seconds, and fewer than 256 proposals can be in flight.
 pub const MAX_PROPOSAL_RESULTS: usize = 256;
 /// The maximum number of backend health updates in one command.
 pub const MAX_HEALTH_UPDATES_PER_COMMAND: usize = 1024;
-/// The maximum length in bytes of a health update's reason and of `who`. Longer text is truncated
-/// at a character boundary.
+/// The maximum length in bytes of two text fields: a health update's reason and a command's author
+/// (`who`). Longer text is truncated at a character boundary.
 pub const MAX_REASON_LEN: usize = 200;
 /// The maximum number of members, including non-voters. This is far above any practical cluster
 /// size, and bounds the size of a heartbeat.

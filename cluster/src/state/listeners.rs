@@ -1,5 +1,5 @@
-//! Derives the listeners of proxied services, through which the data path sends connections to the
-//! proxies.
+//! Derives the listeners of proxied services. The data path uses these listeners to send
+//! connections to the proxies.
 //!
 //! Services in mode `http` with the same VIP and port share a listener, and a service in mode `tcp`
 //! has its own. The data path treats a listener as an ordinary service whose backends are the
@@ -21,8 +21,8 @@ use super::document::{next_service_id, reconcile_backends};
 use super::events::{EventKind, truncate_reason};
 use super::model::{ServiceState, State};
 
-/// The additional time for which the data path keeps an idle connection after the proxy's own idle
-/// timeout.
+/// The margin that the data path adds to the proxy's idle timeout. The data path keeps an idle
+/// connection this much longer than the proxy does.
 const IDLE_TIMEOUT_MARGIN_MS: u32 = 60_000;
 /// The data path's idle timeout for a connection to a proxy in mode `http`. The proxy's own idle
 /// timeout is one hour.
@@ -284,8 +284,8 @@ mod tests {
         assert!(state.listeners.is_empty());
     }
 
-    /// Regression test: the leader kept proposing that a removed node's proxy was down, and so
-    /// never reported the proxy of another failed node.
+    /// Regression test: the leader kept reporting a removed node's proxy as down. As a result, the
+    /// leader never reported the proxy of another failed node.
     #[test]
     fn removing_a_member_removes_its_proxy() {
         let mut state = State::default();
