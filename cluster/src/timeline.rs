@@ -1,8 +1,8 @@
-//! The log indexes and epochs at which a timeline begins. A node starts a new timeline when it
-//! enters standalone mode (see [`crate::pair`]).
+//! Computes the first log index and the base epoch of a timeline. A timeline is the branch of the
+//! Raft log that a node starts in standalone mode (see [`crate::pair`]).
 
-/// The number of low bits of a Raft log index that count the entries within one timeline. The high
-/// bits identify the timeline.
+/// The number of low bits in a Raft log index. The low bits count the entries within one timeline
+/// (a branch of the log history). The high bits identify the timeline.
 const LOG_INDEX_BITS_PER_TIMELINE: u32 = 32;
 /// The number of low bits in an ownership epoch that count owner changes. The high bits identify
 /// the timeline, a branch of the Raft log history. Few bits suffice because owners rarely change

@@ -21,8 +21,8 @@ const MILLION: u64 = 1_000_000;
 /// (chrony.conf(5)), and slewing also affects `CLOCK_BOOTTIME` (adjtimex(2)). Slewing is most
 /// common after a virtual machine was paused.
 pub const CHRONY_SLEW_PPM: u32 = 83_334;
-/// The minimum heartbeat interval. With a shorter interval, the heartbeats of two nodes would cause
-/// more load than the traffic of a small site.
+/// The minimum heartbeat interval. At shorter intervals, the heartbeats between two nodes would
+/// cause more load than a small site's traffic.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum election timeout. A higher value is more likely to be a typo than intended.
 const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,8 +44,8 @@ pub struct Timing {
     pub max_election_timeout: Duration,
     /// The maximum drift of any node's clock, in parts per million of real time.
     pub max_clock_drift_ppm: u32,
-    /// How long a node keeps forwarding packets that still reach it after it has handed over a
-    /// group.
+    /// The grace period after a node hands over a VIP group. During this period, the node still
+    /// forwards any packets that reach it.
     pub handover_grace_period: Duration,
 }
 
@@ -70,10 +70,9 @@ pub enum Profile {
     /// The default timing ([`Timing::default`]), which suits any pair of machines, including
     /// virtual machines on busy hosts.
     Default,
-    /// Faster timing for machines that never stall for 15 ms and whose disks write within a few
-    /// milliseconds. Failover after a power loss takes about a third of the default time. A machine
-    /// that stalls for longer loses its lease and drops traffic in the meantime, but there are
-    /// never two owners.
+    /// Faster timing, which cuts failover after a power loss to about a third of the default time.
+    /// Machines must never stall for 15 ms, and disk writes must finish within a few milliseconds.
+    /// A longer stall makes a node lose its lease and drop traffic, but never causes two owners.
     Fast,
 }
 
@@ -209,8 +208,8 @@ impl Timing {
         }
     }
 
-    /// Returns the settings in which `other` differs, as the field name, the local value and the
-    /// other value. Leases are safe only between nodes with equal settings. Differences below one
+    /// Returns the settings that differ between `self` and `other`, as (field name, local value,
+    /// other value). Leases are safe only between nodes with equal settings. Differences below one
     /// microsecond are ignored.
     pub fn mismatched_timing_settings(&self, other: &Timing) -> Vec<(&'static str, String, String)> {
         // This runs for every received heartbeat, so return early in the common case.
@@ -236,8 +235,8 @@ impl Timing {
         clock_rate_range_for_drift(self.max_clock_drift_ppm.max(CHRONY_SLEW_PPM))
     }
 
-    /// Returns the fastest and slowest clock rates at which a lease still expires before a new
-    /// leader can be elected. The range covers chrony's clock slewing unless
+    /// Returns the fastest and slowest safe clock rates. Within this range, a lease expires before
+    /// a new leader can be elected. The range covers chrony's clock slewing unless
     /// [`Timing::clock_slew_warning`] returns a warning.
     fn safe_clock_rate_bounds(&self) -> (u64, u64) {
         let all = self.clock_rate_bounds();
@@ -248,9 +247,9 @@ impl Timing {
         }
     }
 
-    /// Returns the minimum time between the expiry of a lease and the first possible vote for a new
-    /// leader, under worst-case clock drift. Zero means that the timing settings are unsafe. A VM
-    /// pause shorter than this margin cannot produce two owners.
+    /// Returns the safety margin between a lease's expiry and the earliest vote for a new leader,
+    /// assuming worst-case clock drift. Zero means that the timing settings are unsafe. A VM pause
+    /// shorter than this margin cannot produce two owners.
     pub fn lease_safety_margin(&self) -> Duration {
         self.lease_margin_at_clock_rates(self.safe_clock_rate_bounds())
     }
@@ -262,8 +261,8 @@ impl Timing {
         Duration::from_nanos(u64::try_from(slack).unwrap_or(u64::MAX))
     }
 
-    /// Returns the maximum time that another node's clock can gain on the local clock, due to
-    /// drift, during the local duration `passed`.
+    /// Returns how far another node's clock can drift ahead while `passed` elapses on the local
+    /// clock.
     pub fn max_peer_clock_lead(&self, passed: Duration) -> Duration {
         self.add_clock_drift_margin(passed).saturating_sub(passed)
     }
@@ -276,10 +275,9 @@ impl Timing {
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Returns the longest lease duration that expires before any voter may vote for a new leader,
-    /// even under worst-case clock drift. A leader grants such a lease to its successor during a
-    /// leadership transfer. The normal `lease_duration` is shorter only so that a failed owner's
-    /// lease expires sooner.
+    /// Returns the longest lease that expires before a new leader can get any vote, even under
+    /// worst-case clock drift. A leader grants such a lease to its successor during a leadership
+    /// transfer. The normal `lease_duration` is shorter only to speed up failover.
     pub fn longest_safe_lease(&self) -> Duration {
         let (plus, minus) = self.safe_clock_rate_bounds();
         let nanos = self.min_election_timeout.as_nanos() * u128::from(minus) / u128::from(plus);
@@ -323,9 +321,9 @@ mod tests {
         timing.validate().err().or(timing.clock_slew_warning()).expect("expected an error or a warning")
     }
 
-    /// Regression test: a node with these timing settings refused to start after an upgrade. Its
-    /// settings could not be changed either, because they had to match those of the nodes that were
-    /// not upgraded yet.
+    /// Regression test: a node with these timing settings refused to start after an upgrade. The
+    /// operator could not change the settings, because the nodes on the old release required the
+    /// same values.
     #[test]
     fn timing_accepted_by_an_earlier_release_only_causes_a_warning() {
         let t = Timing::default();
@@ -407,8 +405,8 @@ mod tests {
     }
 
     proptest! {
-        /// With any settings that cause no warning, a lease expires before a voter may vote for
-        /// another node, for any two clocks within the drift bound.
+        /// A lease must expire before a voter may vote for another node. The test covers all
+        /// settings that cause no warning, and any two clocks within the drift bound.
         #[test]
         fn valid_timing_ends_the_lease_before_voters_may_vote_again(
             beat in 2u64..100, lease in 1u64..500, min in 1u64..500, spread in 0u64..500, drift_ppm in 0u32..200_000,
@@ -427,8 +425,8 @@ mod tests {
             }
         }
 
-        /// The shortened duration must elapse on the slowest possible clock before the original
-        /// duration elapses on the fastest possible clock.
+        /// The slowest possible clock measures the shortened duration, and the fastest possible
+        /// clock measures the original duration. The shortened duration must end first.
         #[test]
         fn duration_shortened_for_clock_drift_expires_before_the_original(left in 0u64..10_000_000_000, drift_ppm in 0u32..200_000) {
             let t = Timing { max_clock_drift_ppm: drift_ppm, ..Timing::default() };

@@ -46,8 +46,8 @@ fn parse_encoded_line(line: &str) -> (Vec<u8>, Value) {
     (bytes, serde_json::from_str(json).unwrap())
 }
 
-/// Compares two JSON values, and appends to `into` the path of each field of `old` that is missing
-/// or different in `new`. Empty values (`null`, `[]`, `""`, 0) may be missing.
+/// Checks that every field of `old` has the same value in `new`. Appends the path of each missing
+/// or different field to `into`. Empty values (`null`, `[]`, `""`, 0) may be missing.
 fn find_missing_fields(
     old: &Value,
     new: Option<&Value>,
@@ -128,8 +128,8 @@ fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
     }
 }
 
-/// The lists of JSON keys in `cluster/formats` define each version of the replication format. Each
-/// list must equal the one that the corresponding release generated for its golden files.
+/// Each version of the replication format has lists of JSON keys in `cluster/formats`. These lists
+/// must equal the golden key lists that the corresponding release generated.
 #[test]
 fn format_key_lists_match_the_golden_key_lists() {
     for format in formats::FIRST_REPLICATION_FORMAT..formats::NEWEST_REPLICATION_FORMAT {
@@ -353,7 +353,7 @@ fn golden_raft_messages_and_death_notices_decode_unchanged() {
     );
 }
 
-/// A standby must be able to synchronise flows from an owner that runs the other release. Otherwise
+/// Flow synchronisation must work when the owner and the standby run different releases. Otherwise
 /// connections break during an upgrade.
 #[test]
 fn golden_flow_sync_datagrams_decode_unchanged() {

@@ -37,31 +37,32 @@ pub struct State {
     pub services: Vec<Arc<ServiceState>>,
     /// The members, sorted by Raft ID.
     pub members: Vec<Member>,
-    /// The nodes that an operator has allowed to join and that are not members yet. There are at
-    /// most [`super::MAX_MEMBERS`].
+    /// The nodes that are allowed to join but have not joined yet. An operator adds them. There are
+    /// at most [`super::MAX_MEMBERS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub joining: Vec<PendingJoin>,
     /// The members whose removal has been requested. There are at most [`super::MAX_MEMBERS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leaving: Vec<PendingRemoval>,
-    /// The drained balancers, sorted by ID. They own no group and forward nothing as long as
-    /// another balancer can take their traffic.
+    /// The drained balancers, sorted by ID. A drained balancer owns no VIP group and forwards
+    /// nothing, unless no other balancer can take its traffic.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<NodeId>,
     /// Addresses that were recently removed from a VIP group. They stay reserved while the group's
     /// owner may still answer ARP/ND for them.
     #[serde(default)]
     pub held: Vec<ReservedAddress>,
-    /// The configuration revisions, oldest first. The last one is active. [`super::MAX_HISTORY_REVISIONS`]
-    /// and [`super::MAX_CONFIG_HISTORY_OBJECTS`] limit the size.
+    /// The configuration revisions, oldest first. The last one is active. The history's size is
+    /// limited by [`super::MAX_HISTORY_REVISIONS`] and [`super::MAX_CONFIG_HISTORY_OBJECTS`].
     pub history: VecDeque<Arc<Revision>>,
     /// The most recent [`MAX_EVENTS`] events, oldest first.
     pub events: VecDeque<Arc<Event>>,
     /// The change that awaits confirmation, if any.
     #[serde(default)]
     pub pending: Option<Arc<PendingConfirm>>,
-    /// The Raft term in which a node last entered standalone mode, or 0 if none ever did. Each such
-    /// term starts a new timeline, that is, a new branch of the Raft log history.
+    /// The most recent Raft term in which a node entered standalone mode, or 0 if that never
+    /// happened. Each entry into standalone mode starts a timeline, which is a new branch of the
+    /// Raft log.
     #[serde(rename = "line", default, skip_serializing_if = "is_zero")]
     pub timeline: u64,
     /// The node that is in standalone mode, if any.
@@ -118,7 +119,8 @@ pub struct RevokedCertificate {
 /// A period in which one node runs in standalone mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandalonePeriod {
-    /// The Raft term in which standalone mode began. It identifies the timeline of this period.
+    /// The Raft term in which standalone mode began. The term identifies the timeline (the branch
+    /// of the Raft log) that the standalone node writes.
     pub term: u64,
     /// The standalone node.
     pub node: NodeId,
@@ -126,8 +128,8 @@ pub struct StandalonePeriod {
     pub since_ms: u64,
     /// The operator who forced standalone mode, or `cluster` if the node entered it automatically.
     pub who: String,
-    /// The configuration revision that was active when the node entered standalone mode. The other
-    /// node may have this revision too.
+    /// The configuration revision that was active when standalone mode began. The node's peer may
+    /// also have this revision.
     pub revision: u64,
     /// Whether an operator has made any change while the node was in standalone mode.
     #[serde(default, rename = "touched")]
@@ -137,7 +139,7 @@ pub struct StandalonePeriod {
 /// A VIP group with its ownership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupState {
-    /// The group's ID. The IDs of existing groups differ modulo 256.
+    /// The group's ID. No two existing groups have the same ID modulo 256.
     pub id: GroupId,
     /// The group's configuration.
     pub config: domain::Group,
@@ -146,8 +148,8 @@ pub struct GroupState {
     pub owner: Option<NodeId>,
     /// The ownership epoch, which increases with every change of the group's owner.
     pub epoch: u64,
-    /// The Raft log index at which the VIP group was last assigned to an owner. The owner gets a
-    /// lease only after it has installed the forwarding tables for this index.
+    /// The Raft log index of the group's latest owner assignment. The owner must install the
+    /// forwarding tables for this index before it gets a lease.
     pub assigned_index: u64,
     /// The latest switchover request, which overrides the group's `prefer` setting.
     #[serde(default)]
@@ -160,8 +162,8 @@ pub struct SwitchoverTarget {
     /// The requested owner. `None` means any eligible balancer except
     /// [`SwitchoverTarget::excluded_node`].
     pub node: Option<NodeId>,
-    /// The node that the VIP group must move away from. If the switchover named no target node,
-    /// this is the node that owned the group when the switchover was requested.
+    /// The node that must give up the VIP group. For a switchover without a target node, this is
+    /// the group's owner at the time of the request.
     #[serde(rename = "not")]
     pub excluded_node: Option<NodeId>,
     /// The log index of the request.
@@ -186,8 +188,8 @@ pub struct ServiceState {
     /// backend weights may still exist.
     #[serde(default)]
     pub transition: Option<WeightTransition>,
-    /// A service has one element in [`State::services`] for each of its VIPs. This is true for all
-    /// of those elements except the first.
+    /// Whether this entry is for the service's second or later VIP. [`State::services`] has one
+    /// entry for each VIP of a service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_further: bool,
 }
@@ -212,17 +214,17 @@ pub struct BackendState {
     /// The time of the last health change, in ms since the Unix epoch.
     #[serde(default)]
     pub health_since_ms: u64,
-    /// The backend's weight in the previous (base) Maglev table, which serves the flows that
-    /// started before the backend weights changed.
+    /// The backend's weight in the previous (base) Maglev table. That table serves the flows that
+    /// started before the weights changed.
     pub base_weight: u32,
     /// Whether the backend has been removed. A removed backend stays in the previous (base) Maglev
-    /// table for as long as flows from before its removal may exist.
+    /// table while its old flows may still exist.
     #[serde(default)]
     pub gone: bool,
     /// The slow start in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow_start: Option<SlowStart>,
-    /// The role under the scheduler `active_backup`.
+    /// The backend's role if the service uses the `active_backup` scheduler.
     #[serde(default, skip_serializing_if = "BackendRole::is_standby")]
     pub role: BackendRole,
     /// The DNS record, if the backend comes from `backend_dns` instead of the configuration.
@@ -236,8 +238,8 @@ pub const SLOW_START_WEIGHT_STEPS: u32 = 4;
 /// A slow start in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowStart {
-    /// The backend's current weight, counted in slow start steps. It is at least 1 and less than
-    /// [`SLOW_START_WEIGHT_STEPS`], which is the full weight.
+    /// The backend's current weight, counted in slow start steps. The value is at least 1 and below
+    /// [`SLOW_START_WEIGHT_STEPS`]. That constant corresponds to the full weight.
     pub shares: u32,
     /// The log index at which the backend recovered. Backends that recovered together raise their
     /// weights in the same steps.
@@ -259,8 +261,8 @@ pub struct Drain {
     pub started_ms: u64,
 }
 
-/// The period after a change of a service's backend weights, which lasts until every flow from
-/// before the change has ended.
+/// The transition period that follows a change of a service's backend weights. The period lasts
+/// until all older flows have ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WeightTransition {
     /// The log index of the weight change that started the transition.
@@ -272,15 +274,15 @@ pub struct WeightTransition {
     pub changed_ms: u64,
     /// The number of weight changes during the transition.
     pub changes: u32,
-    /// Whether the previous and the current Maglev table use different hash keys for backends. One
-    /// table then hashes a backend's address, and the other hashes its ID (see
+    /// Whether the previous and current Maglev tables hash backends differently. If so, one table
+    /// hashes backend addresses and the other hashes backend IDs (see
     /// [`ServiceState::maglev_tables_hash_backend_address`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renumbered: bool,
 }
 
-/// An address that was removed from a VIP group, but for which the group's owner may still answer
-/// ARP/ND.
+/// An address that was removed from a VIP group. The group's owner may still answer ARP/ND requests
+/// for the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservedAddress {
     pub address: IpAddr,
@@ -295,8 +297,8 @@ pub struct ReservedAddress {
 pub struct Revision {
     /// The revision number.
     pub revision: u64,
-    /// The configuration without administrative states, so that restoring it does not end a
-    /// backend's maintenance.
+    /// The configuration of this revision. It omits the backends' administrative states, so a
+    /// restore does not take a backend out of maintenance.
     pub document: Document,
     /// The user who made the change.
     pub who: String,
@@ -311,8 +313,8 @@ pub struct Revision {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingConfirm {
     pub revision: u64,
-    /// The configuration that a rollback activates, including the administrative states that the
-    /// change overwrote.
+    /// The configuration to restore on rollback. It includes any administrative states that the
+    /// unconfirmed change overwrote.
     pub previous: Document,
     /// The time within which the change must be confirmed, in ms.
     pub within_ms: u64,
@@ -362,8 +364,8 @@ impl State {
         self.services.chunk_by(|_, next| next.is_further)
     }
 
-    /// Returns the range of indexes in [`State::services`] that covers all VIPs of the service
-    /// whose first VIP has index `first`.
+    /// Returns the index range of one service's entries in [`State::services`]. The service has one
+    /// entry per VIP, and `first` is the index of its first entry.
     pub(super) fn index_range_of_service(&self, first: usize) -> Range<usize> {
         first..first + 1 + self.services[first + 1..].iter().take_while(|s| s.is_further).count()
     }
@@ -380,8 +382,8 @@ impl State {
         all.find_map(|s| s.backends.iter().find(|b| b.id == id).map(|b| (s, b)))
     }
 
-    /// Returns the member with this node ID. A node that lost its disk can be listed twice, in
-    /// which case this returns the member that is a voter.
+    /// Returns the member with this node ID. A node can be listed twice after it has lost its disk.
+    /// In that case, the voting member is returned.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().filter(|m| m.node.id == node).max_by_key(|m| m.voter)
     }
@@ -395,8 +397,9 @@ impl State {
         self.members.iter().filter(|m| m.node.name == name).max_by_key(|m| m.voter)
     }
 
-    /// Returns whether `node` has been replaced: another member or joining node now uses its
-    /// cluster address `address`. A node file may still list the replaced node.
+    /// Returns whether `node` has been replaced, which means that another member or a joining node
+    /// now uses its cluster address `address`. A node's configuration file may still list the
+    /// replaced node.
     pub fn is_node_replaced(&self, node: NodeId, address: SocketAddr) -> bool {
         let known = || self.members.iter().map(|m| &m.node).chain(self.joining.iter().map(|j| &j.node));
         known().all(|n| n.id != node) && known().any(|n| n.address == address)
@@ -410,8 +413,8 @@ impl State {
         }
     }
 
-    /// Returns the active configuration as `export` shows it, including the administrative state of
-    /// each backend that is not `enabled`.
+    /// Returns the active configuration as `export` shows it. A backend's administrative state is
+    /// included unless the state is `enabled`.
     pub fn export_document(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
@@ -439,8 +442,8 @@ impl GroupState {
 }
 
 impl BackendState {
-    /// Returns the subject of the backend's health events. The subject includes the address if the
-    /// backend has several addresses.
+    /// Returns the subject (`service/backend`) for the backend's health events. If the backend has
+    /// several addresses, the subject also names the address.
     pub fn health_event_subject(&self, service: &str) -> String {
         let at = self.config.addresses.len() > 1;
         let at = if at { format!(" at {}", self.config.address) } else { String::new() };
@@ -456,9 +459,9 @@ impl ServiceState {
         self.transition.is_some_and(|t| t.changes > 1)
     }
 
-    /// Returns whether the current and the previous Maglev table, in that order, hash backends by
-    /// address instead of by ID. Hashing by address gives a backend the same Maglev slots in every
-    /// service.
+    /// Returns `(current, previous)`, one flag for each Maglev table. A flag is true if that table
+    /// hashes backend addresses instead of backend IDs. Hashing by address gives a backend the same
+    /// slots in every service.
     pub fn maglev_tables_hash_backend_address(&self) -> (bool, bool) {
         let current = self.config.scheduler == domain::Scheduler::SourceIpShared;
         (current, current != self.transition.is_some_and(|t| t.renumbered))
@@ -531,8 +534,9 @@ impl ServiceState {
         self.configured_backends().find(|b| b.config.name == name)
     }
 
-    /// Returns how long the previous Maglev table is kept after a weight change, in ms. Within this
-    /// time, every flow from before the change has either sent another packet or timed out.
+    /// Returns how long the previous Maglev table is kept after a weight change, in ms. This is the
+    /// service's idle timeout, so every older flow either sends another packet or expires in that
+    /// time.
     pub fn weight_transition_duration_ms(&self) -> u64 {
         u64::from(match self.config.protocol {
             domain::Protocol::Tcp => self.config.tcp_idle_ms,

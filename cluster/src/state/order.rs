@@ -42,8 +42,8 @@ pub struct CertificateOrder {
     /// [`super::MAX_ORDER_ERROR_LEN`] bytes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// Whether `error` comes from a real attempt to obtain the certificate from the CA. It is
-    /// `false` if a balancer could not start the attempt because it has no `dns_command`.
+    /// Whether `error` comes from a real attempt to obtain the certificate from the CA. The value
+    /// is `false` if a missing `dns_command` kept the balancer from starting the attempt.
     ///
     /// Release 0.4.0 drops this field. The default, `false`, can only make the next attempt start
     /// later, so a mixed cluster never retries in a tight loop.
@@ -57,8 +57,8 @@ pub struct CertificateOrder {
     pub attempt: Option<OrderAttempt>,
 }
 
-/// The progress of an attempt to obtain a certificate through ACME, with everything that another
-/// node needs to continue the attempt.
+/// The progress of an attempt to obtain a certificate through ACME. Another node can continue the
+/// attempt from this data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderAttempt {
     /// The node that is running the attempt. It is `None` while the attempt waits for a retry.

@@ -11,11 +11,10 @@ use super::events::EventKind;
 use super::model::State;
 use super::order::{AcmeAccount, CertificateOrder};
 
-/// The maximum number of hosts in an ACME certificate order, which is also the limit of Let's
-/// Encrypt.
+/// The maximum number of hosts in an ACME certificate order. Let's Encrypt has the same limit.
 pub const MAX_ACME_ORDER_HOSTS: usize = 100;
-/// The maximum length of the stored error message of an ACME order, in bytes. CAs send a full
-/// sentence for each host.
+/// The maximum length of an ACME order's stored error message, in bytes. A CA's message contains a
+/// full sentence for each host.
 pub const MAX_ORDER_ERROR_LEN: usize = 600;
 
 impl State {
@@ -40,8 +39,8 @@ impl State {
         Ok(self.build_command_outcome(true))
     }
 
-    /// Creates or restarts an ACME order. If no certificate has this name yet, the placeholder
-    /// `stand_in` is stored, because a TLS listener needs a certificate to start.
+    /// Creates or restarts an ACME order. If the certificate does not exist yet, this stores the
+    /// placeholder certificate `stand_in`. A TLS listener cannot start without a certificate.
     pub(super) fn put_certificate_order(
         &mut self,
         command: &Command,

@@ -1,5 +1,5 @@
-//! Computes the path prefixes that a service in mode `http` matches and that `backend_path`
-//! replaces.
+//! Computes path prefixes for services in mode `http`. One function returns the prefixes to match,
+//! and another returns the prefixes to replace with `backend_path`.
 
 use std::borrow::Cow;
 

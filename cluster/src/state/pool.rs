@@ -33,8 +33,8 @@ const MAX_WEIGHT: u32 = 1000;
 /// The minimum and maximum drain time for a backend that was removed from DNS. The drain time is
 /// the service's idle timeout, clamped to this range.
 const DNS_REMOVAL_DRAIN_RANGE_MS: RangeInclusive<u64> = 60_000..=3_600_000;
-/// The maximum number of backend addresses in each list of an event that reports a change of DNS
-/// records.
+/// The maximum number of addresses per list in a DNS change event. The event has separate lists,
+/// such as the added backends and the draining backends.
 const MAX_ENDPOINTS_IN_EVENT: usize = 5;
 
 /// One backend as DNS describes it.
@@ -76,8 +76,9 @@ pub fn max_dns_backends(service: &Service) -> usize {
     service.backend_dns_max.map_or(DEFAULT_MAX_DNS_BACKENDS, |limit| limit as usize)
 }
 
-/// Returns the name of a discovered backend, such as `dns-192.0.2.11-8080`. A persistence cookie
-/// shows the name to clients, so a service with a cookie uses a checksum instead of the address.
+/// Returns the name of a DNS-discovered backend, such as `dns-192.0.2.11-8080`. If the service uses
+/// a persistence cookie, the name contains a checksum instead of the address. The cookie would
+/// otherwise reveal the address to clients.
 fn backend_name(service: &Service, endpoint: SocketAddr) -> String {
     if service.http.as_ref().is_some_and(|http| http.cookie.is_some()) {
         return format!("dns-{:08x}", crc32fast::hash(endpoint.to_string().as_bytes()));
@@ -95,7 +96,8 @@ impl BackendState {
         self.discovery.is_some()
     }
 
-    /// Returns whether DNS no longer lists the backend, so that it only keeps its open connections.
+    /// Returns whether the backend has been removed from DNS. Such a backend keeps its open
+    /// connections but gets no new ones.
     pub fn is_withdrawn_from_dns(&self) -> bool {
         self.discovery.is_some_and(|d| d.withdrawn.is_some())
     }
@@ -174,9 +176,9 @@ impl ServiceState {
         }
     }
 
-    /// Returns the drain time in ms of a backend that was removed from DNS. A backend that is down
-    /// is removed at once, because it has no connections to finish. A disabled backend is kept for
-    /// the full time, so that it is still disabled if it returns to DNS.
+    /// Returns how long a backend drains after its removal from DNS, in ms. The time is 0 for an
+    /// enabled backend that is down, because it has no connections to finish. A disabled backend
+    /// gets the full time, so a return to DNS does not re-enable it.
     pub(super) fn dns_removal_drain_ms(&self, backend: &BackendState) -> u64 {
         match self.health(backend) == Health::Down && backend.admin == AdminState::Enabled {
             true => 0,
@@ -188,8 +190,8 @@ impl ServiceState {
 }
 
 impl State {
-    /// Makes `records` the discovered backends of a service. Previously discovered backends that
-    /// are not in `records` start to drain.
+    /// Replaces a service's DNS-discovered backends with `records`. A discovered backend starts to
+    /// drain if `records` no longer lists it.
     pub(super) fn update_pool(
         &mut self,
         command: &Command,
@@ -217,7 +219,7 @@ impl State {
         Ok(self.build_command_outcome(changed))
     }
 
-    /// Removes each backend in `backends` that has not returned to DNS.
+    /// Removes the given backends after their drain. A backend stays if DNS lists it again.
     pub(super) fn remove_withdrawn_backends(
         &mut self,
         command: &Command,
@@ -236,8 +238,8 @@ impl State {
         Ok(self.build_command_outcome(changed))
     }
 
-    /// Adapts the discovered backends of every service to a new configuration, which may have a
-    /// lower `backend_dns_max` or conflict with a discovered backend.
+    /// Rechecks the DNS-discovered backends of every service after a configuration change. The new
+    /// configuration may lower `backend_dns_max`, or it may conflict with a discovered backend.
     pub(super) fn revalidate_dns_backends(&mut self, command: &Command) {
         let now = DnsWithdrawal { index: self.index, wall_ms: command.wall_ms };
         for first in 0..self.services.len() {

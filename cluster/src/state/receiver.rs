@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of alert receivers.
 pub const MAX_RECEIVERS: usize = 8;
-/// The maximum length of [`Receiver::sealed`] in bytes, which allows for CA certificates.
+/// The maximum length of [`Receiver::sealed`] in bytes. The limit leaves room for CA certificates.
 pub(super) const MAX_RECEIVER_SETTINGS_LEN: usize = 64 << 10;
-/// The maximum number of active warnings that are recorded as sent. A warning beyond this limit may
+/// The maximum number of active warnings that the cluster remembers as sent. Further warnings may
 /// be sent more than once.
 pub const MAX_ACTIVE_ALERTS: usize = 200;
 
@@ -20,7 +20,7 @@ pub const MAX_ACTIVE_ALERTS: usize = 200;
 pub struct Receiver {
     /// The receiver's unique name.
     pub name: String,
-    /// The receiver's URL or e-mail addresses for display, without a password or URL path.
+    /// The receiver's URL or e-mail addresses, for display. Any password and URL path are omitted.
     pub shown: String,
     /// The address and credentials, encrypted with the cluster secret and encoded as text.
     pub sealed: String,
@@ -43,7 +43,7 @@ pub struct Alerts {
 pub struct ReportedAlerts {
     /// The log index of the latest event that has been processed for alerts.
     pub index: u64,
-    /// The text of each active alert, for releases up to 0.4.0, which parse it. There are at most
+    /// The text of each active alert. Releases up to 0.4.0 parse these texts. There are at most
     /// [`MAX_ACTIVE_ALERTS`].
     #[serde(default)]
     pub standing: Vec<String>,
@@ -53,15 +53,14 @@ pub struct ReportedAlerts {
     pub active: Vec<ActiveAlert>,
 }
 
-/// A warning that was sent to the alert receivers and has not been reported as resolved yet. Its
-/// code and subject identify it.
+/// A warning that was sent to the alert receivers and has not been reported as resolved yet. The
+/// pair of code and subject identifies the warning.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActiveAlert {
     pub code: String,
     pub subject: String,
     pub severity: String,
-    /// A description of the problem. It is repeated in the notification that the alert has been
-    /// resolved.
+    /// A description of the problem. The notification for the resolved alert repeats this text.
     pub summary: String,
 }
 
@@ -73,7 +72,8 @@ impl From<&admin::Warning> for ActiveAlert {
 }
 
 impl ReportedAlerts {
-    /// Returns each active alert together with the text by which releases up to 0.4.0 identify it.
+    /// Returns each active alert with its legacy text. Releases up to 0.4.0 identify an alert by
+    /// that text.
     pub fn alerts(&self) -> Vec<(ActiveAlert, &str)> {
         let alert = |at: usize, sentence: &str| match self.active.get(at) {
             Some(alert) => alert.clone(),

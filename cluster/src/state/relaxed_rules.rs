@@ -10,8 +10,7 @@ use komainu_proto::domain::{Backend, Http, Service};
 /// The replication format of the first release that accepts backends with a loopback address.
 const MIN_FORMAT_FOR_LOOPBACK_BACKENDS: u8 = 7;
 
-/// A setting that earlier releases reject, and that is valid now because a validation rule was
-/// relaxed.
+/// A setting that is valid only because a validation rule was relaxed. Earlier releases reject it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SettingOlderReleasesReject {
     /// The replication format of the first release that accepts the setting.
@@ -20,8 +19,8 @@ pub(super) struct SettingOlderReleasesReject {
     pub(super) path: &'static str,
 }
 
-/// Returns a setting in `services` that earlier releases reject. If there are several, returns the
-/// setting that needs the newest format.
+/// Searches `services` for a setting that earlier releases reject. If there are several, returns
+/// the one that needs the newest replication format.
 pub(super) fn setting_needing_newest_format(services: &[Service]) -> Option<SettingOlderReleasesReject> {
     let (since, path) = if services.iter().any(has_loopback_backend) {
         (MIN_FORMAT_FOR_LOOPBACK_BACKENDS, "services[].backends[].address with a loopback address")
@@ -40,7 +39,7 @@ pub(super) fn setting_needing_newest_format(services: &[Service]) -> Option<Sett
     Some(SettingOlderReleasesReject { min_replication_format: since, path })
 }
 
-/// Returns the setting of a new backend that earlier releases reject.
+/// Checks a new backend for a setting that earlier releases reject, and returns that setting.
 pub(super) fn backend_setting_older_releases_reject(backend: &Backend) -> Option<SettingOlderReleasesReject> {
     let is_loopback = backend.addresses.iter().chain([&backend.address]).any(|address| address.is_loopback());
     is_loopback.then_some(SettingOlderReleasesReject {
@@ -49,9 +48,9 @@ pub(super) fn backend_setting_older_releases_reject(backend: &Backend) -> Option
     })
 }
 
-/// Returns whether the service has a backend with a loopback address. A backend's second address
-/// counts only if the service has a VIP in that address family, because earlier releases do not
-/// validate it otherwise.
+/// Returns whether any backend of the service has a loopback address. A backend's second address
+/// counts only if the service has a VIP of the same address family. Earlier releases validate the
+/// second address only in that case.
 fn has_loopback_backend(service: &Service) -> bool {
     service.backends.iter().any(|backend| {
         backend.address.is_loopback()
@@ -59,8 +58,9 @@ fn has_loopback_backend(service: &Service) -> bool {
     })
 }
 
-/// Returns whether `allow` or `deny` lists clients of an address family in which the service has no
-/// VIP. Such clients can reach the service only through a trusted proxy.
+/// Returns whether the `allow` or `deny` list contains a network whose address family matches none
+/// of the service's VIPs. Clients in such a network can reach the service only through a trusted
+/// proxy.
 fn has_acl_for_family_without_vip(service: &Service) -> bool {
     let trusts_proxies =
         |http: &Http| !http.forwarded_from.is_empty() || !http.proxy_protocol_from.is_empty();
@@ -72,8 +72,9 @@ fn has_acl_for_family_without_vip(service: &Service) -> bool {
             .any(|network| !service.has_vip_in_family_of(network.address()))
 }
 
-/// Returns whether two services on the same VIP and port have different `client_ca` values, and one
-/// of them is a catch-all service without `hosts`.
+/// Returns whether a catch-all service (one without `hosts`) conflicts with another service's
+/// `client_ca`. Two services conflict if they share a VIP and port but have different `client_ca`
+/// values.
 pub(super) fn has_conflicting_catchall_client_ca(services: &[Service]) -> bool {
     let tls_services = || services.iter().filter_map(|s| Some((s, s.http.as_ref().filter(|http| http.tls)?)));
     let is_own =

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use komainu_proto::domain::{Document, Group};
 
-/// Maps the new name of each renamed group to its old name. A group counts as renamed if its name
-/// is new and it shares an address with exactly one removed group. Without this, renaming a group
-/// would take it away from its owner.
+/// Maps the new name of each renamed group to its old name. A group with a new name counts as
+/// renamed if it shares an address with exactly one removed group. This detection lets a renamed
+/// group keep its owner.
 pub(super) fn renamed_groups<'a>(
     old: &'a [(String, Vec<IpAddr>)],
     new: &'a Document,

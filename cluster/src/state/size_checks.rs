@@ -1,4 +1,5 @@
-//! Checks the names and sizes in a change, independently of the state.
+//! Checks the lengths of names and the sizes of values in a change. These checks do not depend on
+//! the cluster state.
 //!
 //! The node that receives the API request runs these checks before it proposes the change, because
 //! even a rejected log entry is written to every disk. The state machine keeps its own checks
@@ -12,10 +13,10 @@ use super::users::{check_hash, check_name};
 /// The maximum length of any name. User names may have this length
 /// ([`super::user::MAX_USER_NAME_LEN`]), and all other names have at most 63 bytes.
 const MAX_NAME_LEN: usize = 64;
-/// The maximum length of an encoded change other than `Apply`. It is several times the size of a
-/// certificate, or of a service with 1000 backends and a sorry page.
+/// The maximum length of an encoded change other than `Apply`. The limit is several times the size
+/// of a large change. Examples are a certificate, or a service with 1000 backends and a sorry page.
 const MAX_CHANGE_LEN: usize = 4 << 20;
-/// The maximum size of an ACME account in bytes, which allows for CA certificates.
+/// The maximum size of an ACME account in bytes. The limit leaves room for CA certificates.
 const MAX_ACME_ACCOUNT_LEN: usize = 64 << 10;
 
 impl Change {
@@ -57,7 +58,8 @@ impl Change {
         Err(Rejection::Value { field: "change".to_owned(), value: format!("{} MiB", len >> 20), reason })
     }
 
-    /// Returns each name that the operator gave, with the kind of item that it names.
+    /// Returns the operator-supplied names in this change. Each name is paired with its kind, such
+    /// as `service` or `backend`.
     fn operator_supplied_names(&self) -> Vec<(&'static str, &str)> {
         match self {
             Change::ServiceAdd { service } => vec![("service", &service.name)],

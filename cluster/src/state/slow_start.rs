@@ -44,8 +44,8 @@ impl ServiceState {
         self.config.slow_start_ms.map(|ms| u64::from(ms) / u64::from(SLOW_START_WEIGHT_STEPS - 1))
     }
 
-    /// Starts slow start for each backend that has just become eligible for new flows, and cancels
-    /// it for each backend that is no longer eligible. `before` has the previous backend weights.
+    /// Begins slow start for backends that have just become eligible for new flows. Cancels slow
+    /// start for backends that are no longer eligible. `before` holds the previous backend weights.
     pub(super) fn begin_slow_starts(&mut self, before: &BackendWeights, index: u64, wall_ms: u64) {
         if self.config.slow_start_ms.is_none() {
             self.backends.iter_mut().for_each(|b| b.slow_start = None);
@@ -62,8 +62,8 @@ impl ServiceState {
         }
     }
 
-    /// Advances slow start to step number `shares` for the backends that recovered at Raft log
-    /// index `started_index`. Returns `false` if all of them had already reached that step.
+    /// Advances slow start to step number `shares`. Only backends that recovered at Raft log index
+    /// `started_index` are affected. Returns `false` if they had all reached that step already.
     pub(super) fn step_slow_start(&mut self, started_index: u64, shares: u32, wall_ms: u64) -> bool {
         let mut stepped = false;
         for backend in &mut self.backends {

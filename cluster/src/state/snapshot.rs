@@ -1,13 +1,13 @@
-//! Encodes and decodes snapshots of the state, which are sent to nodes that are too far behind to
-//! catch up from the Raft log.
+//! Encodes and decodes snapshots of the state. A node receives a snapshot when it is too far behind
+//! to catch up from the Raft log.
 
 use super::formats::{self, DecodeError};
 use super::model::{IdCounters, State};
 use super::relaxed_rules;
 
 impl State {
-    /// Encodes the state deterministically. The first byte is the lowest replication format that
-    /// can express it (see [`formats`]).
+    /// Encodes the state deterministically. The first byte is the lowest replication format version
+    /// that can represent the state (see [`formats`]).
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![formats::FIRST_REPLICATION_FORMAT];
         serde_json::to_writer(&mut out, self)

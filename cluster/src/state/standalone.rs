@@ -36,8 +36,8 @@ impl State {
         }
         self.members.push(me);
         self.members.sort_by_key(|m| m.raft_id);
-        // Drop the address reservations of other nodes. A reservation lasts until its node stops
-        // answering ARP/ND for the address, which a standalone node cannot observe.
+        // Drop the address reservations of other nodes. A reservation normally ends when its node
+        // stops answering ARP/ND for the address. A standalone node cannot observe that moment.
         self.held.retain(|h| h.node == node);
         for group in &mut self.groups {
             let group = Arc::make_mut(group);
@@ -80,8 +80,8 @@ impl State {
     }
 }
 
-/// Returns whether a change comes from an operator. A node that accepted such a change in
-/// standalone mode must not drop it silently when it discards its log to rejoin.
+/// Returns whether a change comes from an operator. A standalone node may later discard its log to
+/// rejoin the cluster. It must not silently lose an operator's change at that point.
 fn is_operator_change(change: &Change) -> bool {
     matches!(
         change,

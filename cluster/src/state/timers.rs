@@ -1,5 +1,5 @@
-//! Tracks drain deadlines, the removal of backends that left DNS, slow start steps, the ends of
-//! weight transitions, and confirmation timeouts.
+//! Runs the timers of the replicated state. They cover drain deadlines, slow start steps, weight
+//! transitions and confirmation timeouts. They also remove backends that have left DNS.
 //!
 //! The replicated state holds durations. Every node measures them on its monotonic clock from the
 //! moment it applied the change, so a new leader continues where the old one stopped, and a
@@ -16,8 +16,8 @@ use super::change::Change;
 use super::model::{ServiceState, State};
 use crate::time::Instant;
 
-/// The delay before the leader proposes a timer's change again, if the first proposal has not been
-/// applied.
+/// How long the leader waits for an expired timer's change to be applied before it proposes the
+/// change again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies a timer. It includes the log index that started the timer, so a restarted timer has a
@@ -33,7 +33,7 @@ enum TimerKey {
     Confirm(u64),
 }
 
-/// The changes whose timers have expired, and the time at which to check the timers again.
+/// The result of checking the timers: the changes that are due, and the time of the next check.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpiredTimerChanges {
     /// The changes that the leader should propose now. Other nodes ignore them.
@@ -197,8 +197,8 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
     out
 }
 
-/// Returns one timer for each set of backends that left DNS together and have the same drain
-/// duration.
+/// Returns the drain timers for backends that have left DNS. Backends share a timer if they left
+/// together and have the same drain duration.
 fn dns_removal_drain_timers(service: &ServiceState) -> impl Iterator<Item = TimerSpec> {
     let mut sets: BTreeMap<_, Vec<BackendId>> = BTreeMap::new();
     for backend in service.configured_backends() {

@@ -1,5 +1,6 @@
-//! Manages a service's weight transition, the period after a change of backend weights in which
-//! older flows still use the previous Maglev table. The parent module documents the rules.
+//! Manages a service's weight transition, which is the period after a change of backend weights.
+//! During this period, older flows still use the previous Maglev table. The parent module documents
+//! the rules.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +68,7 @@ impl ServiceState {
         self.prune_removed_backends();
     }
 
-    /// Ends the weight transition, so that the current weights become the weights of the base
+    /// Ends the weight transition. The current weights then also apply to the previous (base)
     /// Maglev table.
     pub(super) fn finish_weight_transition(&mut self) {
         self.transition = None;
@@ -84,8 +85,9 @@ impl ServiceState {
         self.config.protocol == Protocol::Udp && self.config.udp_flows != UdpFlows::Table
     }
 
-    /// Drops the removed backends that the base Maglev table does not need. If the service still
-    /// exceeds the data path's limit of [`MAX_BACKENDS_PER_SERVICE`], also drops the oldest removed backends.
+    /// Drops removed backends that are not in the previous (base) Maglev table. The data path
+    /// allows at most [`MAX_BACKENDS_PER_SERVICE`] backends. If the service still has more, the
+    /// oldest removed backends are dropped too.
     fn prune_removed_backends(&mut self) {
         self.backends.retain(|b| !b.gone || b.base_weight > 0);
         while self.backends.len() > MAX_BACKENDS_PER_SERVICE {

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of console users.
 pub const MAX_USERS: usize = 1000;
-/// The maximum length of a user name in bytes, which is the same as for a certificate's common name
-/// (RFC 5280 appendix A.1).
+/// The maximum length of a user name in bytes. A certificate's common name has the same limit (RFC
+/// 5280 appendix A.1).
 pub const MAX_USER_NAME_LEN: usize = 64;
 
 /// A password hash with its parameters, in PHC string format (`$argon2id$v=19$m=…`).

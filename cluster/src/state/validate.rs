@@ -19,7 +19,7 @@ use std::ops::RangeInclusive;
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{Backend, Document, Group, NodeId};
 
-/// Checks that each numeric setting in a table of configuration keys is within its allowed range.
+/// Expands a table of configuration keys into range checks, one for each key that declares a range.
 macro_rules! ranges {
     (
         { $validator:ident, $path:expr, $of:expr }
@@ -54,8 +54,8 @@ pub const MAX_CLIENT_NETWORKS: usize = 1000;
 const MAX_NAME_LEN: usize = 63;
 /// The maximum length of a health check's request path and Host header.
 const MAX_CHECK_PATH_HOST_LEN: usize = 1024;
-/// The maximum backend weight. With higher weights, one unit of the mean backend weight would
-/// correspond to fewer than 100 Maglev table slots.
+/// The maximum backend weight. Higher weights would leave fewer than 100 Maglev table slots per
+/// unit of the mean backend weight.
 const MAX_WEIGHT: u32 = 1000;
 /// The number of errors after which validation stops.
 const MAX_PROBLEMS: usize = 100;
@@ -100,16 +100,16 @@ impl ValidationContext {
         }
     }
 
-    /// Adds the rule that each `dsr` backend must be in the same subnet as the VIP. `prefixes`
-    /// lists a node's local subnets (address and prefix length), which the replicated state does
-    /// not contain.
+    /// Adds the rule that each `dsr` backend must be in the VIP's subnet. `prefixes` lists a node's
+    /// local subnets as address and prefix length. The caller supplies them because the replicated
+    /// state does not contain them.
     pub fn with_local_subnets(self, prefixes: Vec<(IpAddr, u8)>) -> Self {
         ValidationContext { local_subnets: Some(prefixes), ..self }
     }
 
-    /// Makes validation reject a new VIP group address that already belongs to a machine.
-    /// `machines` lists those addresses, each with the reason to show in the error. Only the node
-    /// that receives the API request knows them.
+    /// Adds the rule that a new VIP group address must not belong to a machine. `machines` lists
+    /// the machines' addresses, each with a reason for the error message. Only the node that
+    /// receives the API request knows these addresses.
     pub fn with_machine_addresses(self, machines: Vec<(IpAddr, String)>) -> Self {
         ValidationContext { machine_addresses: machines, ..self }
     }
@@ -262,7 +262,7 @@ struct Validator<'a> {
     /// For each expanded service, its index in the original configuration.
     original_service_indexes: Vec<usize>,
     context: &'a ValidationContext,
-    /// For each address, the groups that contain it in the active configuration.
+    /// Maps each address to its VIP groups in the active configuration.
     current_vip_groups_by_address: BTreeMap<IpAddr, Vec<&'a str>>,
     problems: Vec<ConfigProblem>,
     warnings: Vec<FieldWarning>,
@@ -325,8 +325,8 @@ impl Validator<'_> {
         self.problems.len() >= MAX_PROBLEMS
     }
 
-    /// Returns whether service `i` is a copy of the preceding service, made for one of its
-    /// additional VIPs.
+    /// Returns whether entry `i` represents an additional VIP of the same service as the preceding
+    /// entry.
     fn is_additional_vip_entry(&self, i: usize) -> bool {
         i > 0 && self.original_service_indexes[i] == self.original_service_indexes[i - 1]
     }

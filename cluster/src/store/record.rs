@@ -1,5 +1,5 @@
-//! Keys and values of the log database. Each value has a checksum that also covers its key, so a
-//! value stored under the wrong key is detected too.
+//! Keys and values of the log database. Each value has a checksum over both key and value. The
+//! checksum therefore also detects a value that is stored under the wrong key.
 
 use prost_raft::Message;
 use raft::eraftpb::{Entry, HardState};

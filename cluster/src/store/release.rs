@@ -12,8 +12,8 @@ use crate::state::formats;
 /// Name of the file that records which release last used the store.
 const RELEASE_FILE_NAME: &str = "release";
 
-/// Rejects a store that contains a format newer than this release can read, before anything
-/// modifies it. Otherwise records that this release was the last to use the store.
+/// Checks that this release can read the store's format. The check runs before anything modifies
+/// the store. On success, records this release as the store's last user.
 ///
 /// # Errors
 /// Returns [`StoreError::NewerFormat`] if this release cannot read the store.

@@ -63,8 +63,8 @@ const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Name of the file that records which node created the store.
 const CREATOR_NODE_FILE_NAME: &str = "node";
-/// The maximum number of corrupt stores that are kept in a data directory. After that, another
-/// corrupt store keeps the node from starting, because the disk needs an operator's attention.
+/// The maximum number of corrupt stores that a data directory keeps. If one more store becomes
+/// corrupt, the node refuses to start. An operator must then check the disk.
 const MAX_QUARANTINED_STORES: usize = 16;
 
 /// The on-disk store. See the [module documentation](self).
@@ -73,10 +73,10 @@ pub struct SledStore {
     store_dir: PathBuf,
     data_dir: PathBuf,
     db: sled::Db,
-    /// The log file of sled, which this store syncs itself because sled does not call fsync.
+    /// sled's log file. This store calls fsync on the file because sled does not.
     db_file: File,
-    /// The index of each stored Raft log entry, and the number of database records that the entry
-    /// is split into. The indexes are consecutive.
+    /// One pair for each stored Raft log entry: its log index and its number of database records.
+    /// The log indexes are consecutive.
     pieces_per_log_entry: std::collections::VecDeque<(u64, u32)>,
     /// Number of the current snapshot file, or 0 before the first snapshot.
     snapshot_file_number: u64,
@@ -93,8 +93,8 @@ pub struct SledStore {
 /// The result of [`open`].
 pub struct OpenedStore {
     pub store: SledStore,
-    /// The unusable stores that were moved aside, at this start or earlier. If a store was moved
-    /// aside at this start, the node starts empty.
+    /// The unusable stores that were moved aside during this startup or an earlier one. If a store
+    /// was moved aside during this startup, the node begins with an empty store.
     pub quarantined_stores: Vec<QuarantinedStore>,
 }
 
@@ -608,8 +608,8 @@ fn io_error(data_dir: &Path, doing: &'static str, e: &io::Error) -> StoreError {
     if full { StoreError::Full { path } } else { StoreError::Io { path, doing, reason: os_error_message(e) } }
 }
 
-/// Returns the operating system's message for an error. sled returns copies of errors that have
-/// lost the error number and contain the original's debug output: `Os { code: 5, kind:
+/// Returns the operating system's message for an error. sled's copy of an error has no error
+/// number. The copy contains only the original's debug output, such as `Os { code: 5, kind:
 /// Uncategorized, message: "Input/output error" }`.
 fn os_error_message(e: &io::Error) -> String {
     let text = e.to_string();

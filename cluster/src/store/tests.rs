@@ -143,8 +143,8 @@ fn interrupted_startup_loses_no_data() {
     }
 }
 
-/// Regression test: sled moved tree leaves that held large log entries into separate files, which
-/// it never removed. The store grew by 160 kB with each 300 kB configuration.
+/// Regression test: large log entries made sled move tree leaves into separate files. sled never
+/// removed those files. The store grew by 160 kB with each 300 kB configuration.
 #[test]
 fn large_entries_leave_no_blob_files() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -161,8 +161,8 @@ fn large_entries_leave_no_blob_files() {
     assert_eq!(fs::read_dir(dir.path().join("store/log/blobs")).expect("the path exists").count(), 0);
 }
 
-/// The ID of the node that created a store must be readable without starting a daemon, so it is
-/// kept in the file `node`. A store from an earlier build gets that file at the next start.
+/// The file `node` records which node created the store, so that the ID is readable without a
+/// daemon. A store from an earlier build gets that file at the next start.
 #[test]
 fn creator_node_id_is_readable_while_the_store_is_open() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -203,7 +203,8 @@ fn writes_survive_a_restart() {
         restored.entries,
         vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100_000), test_log_entry(3, 1, 0)]
     );
-    // New Raft log entries replace the conflicting end of the log, even if they are shorter.
+    // New Raft log entries replace the conflicting tail of the log, even if the log becomes
+    // shorter.
     store.write(&log_append_write(vec![test_log_entry(2, 2, 1)])).expect("writes");
     drop(store);
     let (mut store, restored) = reopen_store(dir.path());
@@ -257,8 +258,8 @@ fn data_dir_that_is_a_file_is_rejected() {
     assert!(error.contains("file: ") && error.contains("must be a directory"), "{error}");
 }
 
-/// The store opens after any corruption of its files: either intact, or empty with the old store
-/// moved aside.
+/// Opening succeeds after any corruption of the store's files. Either the contents are intact, or
+/// the corrupt store is moved aside and an empty store replaces it.
 #[test]
 fn a_damaged_store_is_set_aside_and_never_deleted() {
     let damage: [fn(&Path); 5] = [
@@ -359,16 +360,16 @@ fn in_memory_tempdir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory")
 }
 
-/// After truncation or a bit flip at any offset, the store either has all acknowledged writes or is
-/// moved aside. It never returns partial or altered data.
+/// Truncates the files or flips a bit at every offset. The store must then either contain all
+/// acknowledged writes or be moved aside. It must never return partial or altered data.
 #[test]
 fn truncated_or_modified_store_is_intact_or_set_aside() {
     let (files, expected) = files_after_crash();
     assert!(files.iter().any(|(name, _)| name.ends_with("log/db")), "{files:?}");
     let (mut whole, mut aside) = (0, 0);
     for (i, (name, bytes)) in files.iter().enumerate() {
-        // sled pads its log file with zeros. Corrupting the start of the padding is enough to test
-        // all of it.
+        // sled pads its log file with zeros. Corrupt only the start of the padding, which is
+        // representative of the rest.
         let used = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 2).min(bytes.len());
         for at in 0..used {
             for cut in [true, false] {

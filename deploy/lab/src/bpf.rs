@@ -111,8 +111,8 @@ pub(crate) fn load_drop_program(rules: &[DropRule]) -> Result<OwnedFd> {
     load_program(BPF_PROG_TYPE_SCHED_CLS, &build_drop_program(rules), "load the eBPF drop filter")
 }
 
-/// Loads an XDP program that passes every frame. A veth interface receives frames sent by its
-/// peer's XDP program only if it has an XDP program itself.
+/// Loads an XDP program that passes every frame. A veth interface needs such a program to receive
+/// the frames that its peer transmits from XDP.
 pub(crate) fn load_xdp_pass_program() -> Result<OwnedFd> {
     let code = [insn(MOV64_IMM, 0, 0, 0, XDP_PASS), insn(OPCODE_EXIT, 0, 0, 0, 0)];
     load_program(BPF_PROG_TYPE_XDP, &code, "load the pass-through XDP program")
@@ -133,8 +133,8 @@ pub(crate) fn attach_xdp(program: &OwnedFd, ifindex: u32) -> Result<OwnedFd> {
     let prog_fd = program.as_raw_fd() as u32;
     let mut attr =
         LinkCreateAttr { prog_fd, target_ifindex: ifindex, attach_type: BPF_XDP, flags: XDP_NATIVE };
-    // SAFETY: `attr` has the layout that the command reads, of the size passed, and holds no
-    // pointer.
+    // SAFETY: `attr` has the layout that the command expects, and the size argument matches it.
+    // `attr` holds no pointers.
     let fd = unsafe {
         libc::syscall(libc::SYS_bpf, BPF_LINK_CREATE, &raw mut attr, std::mem::size_of::<LinkCreateAttr>())
     };
@@ -184,8 +184,8 @@ fn load_program(prog_type: u32, code: &[Insn], doing: &str) -> Result<OwnedFd> {
         kern_version: 0,
         prog_flags: 0,
     };
-    // SAFETY: `attr` has the layout that the command reads, of the size passed; the pointers in it
-    // live until after the call.
+    // SAFETY: `attr` has the layout that the command expects, and the size argument matches it. The
+    // data that `attr` points to outlives the call.
     let fd = unsafe {
         libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, &raw mut attr, std::mem::size_of::<ProgLoadAttr>())
     };

@@ -15,8 +15,8 @@ use crate::topology::{HostSpec, Topology};
 use crate::workdir::WorkDir;
 
 /// The maximum lengths of host names and network segment names. Linux limits an interface name to
-/// 15 characters. A switch port's name must fit a host name, a segment name, a dot, and a
-/// one-character suffix for the veth peer.
+/// 15 characters. The longest name has the form `host.segment~`, where `~` marks the veth peer of a
+/// switch port.
 const MAX_HOST_NAME_LEN: usize = 6;
 const MAX_SEGMENT_NAME_LEN: usize = 7;
 
@@ -114,9 +114,9 @@ impl Lab {
     }
 
     /// Prepares the network so that `hosts` can run XDP programs. Their switch ports get a
-    /// pass-through XDP program, because a veth without one drops the frames that its peer's XDP
-    /// program sends. Checksum offload is disabled on every host, because an XDP program would
-    /// otherwise see incomplete checksums.
+    /// pass-through XDP program, which a veth needs to receive frames from its peer's XDP program.
+    /// Checksum offload is disabled on every host, because XDP programs would otherwise see
+    /// incomplete checksums.
     ///
     /// # Errors
     /// Fails if the kernel rejects a request.
@@ -154,9 +154,9 @@ impl Lab {
         self.set_port_up(host, segment, true)
     }
 
-    /// Drops all traffic on the switch port of `host` on `segment` while the link stays up, as with
-    /// a wrong VLAN or during spanning tree convergence. This uses filters, because a bridge
-    /// without STP immediately reopens a port set to the blocking state.
+    /// Drops all traffic between `host` and `segment` while the link stays up. This simulates a
+    /// wrong VLAN or spanning tree convergence. Filters drop the traffic, because a bridge without
+    /// STP would immediately unblock a blocked port.
     ///
     /// # Errors
     /// Fails if the kernel rejects a filter.
@@ -210,8 +210,8 @@ impl Lab {
         let port = format!("{host}.{segment}");
         with_netlink(&self.switch_namespace, async |netlink| {
             let bridge = netlink.interface_index(segment).await?;
-            // Give the new switch port the interface index of the removed one, so that running
-            // packet captures still see it.
+            // Reuse the removed switch port's interface index, so that running packet captures also
+            // see the new port.
             netlink.add_veth_to_bridge(&port, Some(old.switch_port_index), bridge, &old.name, &ns).await
         })?;
         let index = with_netlink(&ns, async |netlink| {
@@ -406,9 +406,9 @@ fn set_initial_sysctls(ns: &Namespace, host: &HostSpec) -> Result<()> {
             write_sysctl_in_current_ns(&format!("ipv6/conf/{which}/forwarding"), forward)?;
             write_sysctl_in_current_ns(&format!("ipv4/conf/{which}/rp_filter"), "0")?;
             if !host.loopback_addresses.is_empty() {
-                // The host must not advertise the VIP on `lo`. Reply to ARP only for addresses of
-                // the receiving interface, and never use the VIP as the sender of a request
-                // (arp(7); kernel ip-sysctl).
+                // The VIP is on `lo`, and the host must not advertise it. Answer ARP only for
+                // addresses of the receiving interface. Never use the VIP as the sender address of
+                // an ARP request (arp(7); kernel ip-sysctl).
                 write_sysctl_in_current_ns(&format!("ipv4/conf/{which}/arp_ignore"), "1")?;
                 write_sysctl_in_current_ns(&format!("ipv4/conf/{which}/arp_announce"), "2")?;
             }
@@ -477,8 +477,8 @@ async fn configure_host(
         let index = netlink.interface_index(&link.interface).await?;
         let mut segments = topology.segments.iter().chain(&topology.direct_cables);
         let segment = segments.position(|s| *s == link.segment).unwrap_or_default();
-        // A locally administered address that ends with the segment and host numbers, which makes
-        // captures easy to read.
+        // Use a locally administered MAC address. Its last two bytes are the segment and host
+        // numbers, so captures are easy to read.
         let mac = [0x02, 0x6b, 0x6d, 0x00, segment as u8, number as u8 + 1];
         netlink.configure_link(index, mac, link.mtu).await?;
         netlink.set_link_up(index, true).await?;

@@ -24,8 +24,8 @@ pub struct Process {
     name: String,
     pid: Pid,
     log_path: PathBuf,
-    // The child process. The lock ensures that no signal is sent to its PID after it has been
-    // reaped, when another process may have reused the PID.
+    // The child process. Another process may reuse the PID after the child has been reaped. The
+    // lock ensures that no signal is sent after that point.
     child: Mutex<Child>,
 }
 
@@ -101,8 +101,8 @@ impl Process {
     }
 }
 
-/// Returns the PIDs of a daemon's running monitor processes (`komainu executor`), which notify the
-/// other nodes when the daemon dies.
+/// Returns the PIDs of a daemon's running monitor processes (`komainu executor`). A monitor
+/// notifies the other nodes when the daemon dies.
 pub fn monitor_pids(parent: i32) -> Vec<i32> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());

@@ -11,13 +11,13 @@ use crate::traffic::server::{ListenSpec, Server};
 
 /// HTTP port on the backends' own addresses.
 pub const BACKEND_HTTP_PORT: u16 = 8080;
-/// The HTTP port of the virtual services. The backends listen on it too, on the VIP and on their
-/// own addresses, to support direct server return (`dsr`).
+/// The HTTP port of the virtual services. The backends also listen on this port, at their own
+/// addresses and at the VIP. Direct server return (`dsr`) requires this.
 pub const HTTP_PORT: u16 = 80;
 /// Echo port, TCP and UDP (RFC 862).
 pub const ECHO_PORT: u16 = 7;
-/// Health check interval. It exceeds the 390 ms that a backend has taken to respond on a machine
-/// busy with other tests.
+/// Health check interval. Backends have taken up to 390 ms to respond while other tests loaded the
+/// machine, so the interval is longer than that.
 pub const CHECK_INTERVAL_MS: u32 = 400;
 
 /// Starts a test server on every backend host (`be1`, `bi1` and so on), and returns the servers by
@@ -52,8 +52,8 @@ pub fn start_backend_servers(lab: &Lab) -> Result<BTreeMap<String, Server>> {
     Ok(servers)
 }
 
-/// Returns the group `web` with IPv4 and IPv6 VIPs and SNAT addresses, plus inside VIPs if the lab
-/// has an inside network.
+/// Returns the group `web` with IPv4 and IPv6 VIPs and SNAT addresses. If the lab has an inside
+/// network, the group also has VIPs on that network.
 pub fn web_group(lab: &Lab) -> Group {
     let inside = lab.segments().iter().any(|s| s == INSIDE_SEGMENT);
     Group {
@@ -69,8 +69,9 @@ pub fn web_group(lab: &Lab) -> Group {
     }
 }
 
-/// Returns a service in the VIP group `web` with an HTTP health check. Every lab backend that can
-/// serve the forwarding mode `mode` is included, with the port `backend_port`.
+/// Returns a service that belongs to the VIP group `web` and has an HTTP health check. The service
+/// uses every lab backend that supports the forwarding mode `mode`. Each backend gets the port
+/// `backend_port`.
 pub fn standard_service(
     lab: &Lab,
     name: &str,

@@ -78,7 +78,7 @@ impl State {
         let groups = self.group(service.group).map(|g| g.config.clone()).into_iter().collect();
         let mut trial = Document { groups, services: vec![config] };
         let unrelated = validate_candidate_backends(&mut trial, &[]);
-        // Validate many endpoints at once, and split the list only where that fails.
+        // Validate the endpoints in batches. Split a batch in half only if it fails validation.
         let mut lists: Vec<&[SocketAddr]> =
             endpoints.chunks(crate::state::MAX_BACKENDS_PER_SERVICE).collect();
         while let Some(list) = lists.pop() {
@@ -93,9 +93,8 @@ impl State {
         rejected
     }
 
-    /// Returns the backends of other `nat-transparent` services, which `service` must not use too.
-    /// The map is keyed by backend address. Each value lists the ports that the backend replies
-    /// from, with the name of the service that uses them.
+    /// Returns the backends of other `nat-transparent` services. `service` must not share these
+    /// backends. The result maps each backend address to pairs of reply ports and service name.
     fn backends_of_other_transparent_services(
         &self,
         service: &Service,
@@ -139,13 +138,13 @@ impl UsedBackendNamesAndEndpoints {
     }
 }
 
-/// Returns the source ports of the replies from a backend whose configured port is `port`.
+/// Returns the source ports of a backend's replies. `port` is the backend's configured port.
 fn backend_reply_ports(service: &Service, port: u16) -> Ports {
     if port == 0 { service.ports() } else { Ports::new(port, None) }
 }
 
-/// Tests whether `endpoints` are valid backends, and returns the validation errors. It overwrites
-/// the backends of every service in the scratch configuration `trial`.
+/// Validates `endpoints` as backends and returns the errors. `trial` is a scratch configuration,
+/// and this function overwrites the backends of all its services.
 fn validate_candidate_backends(trial: &mut Document, endpoints: &[SocketAddr]) -> Vec<ConfigProblem> {
     let backend = |(at, endpoint): (usize, &SocketAddr)| Backend {
         name: at.to_string(),

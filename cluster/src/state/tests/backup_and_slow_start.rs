@@ -90,7 +90,7 @@ fn slow_start_ends_when_the_backend_becomes_unusable_or_the_setting_is_removed()
     assert_eq!((m.backend_weights()[0], m.web_service().transition), (("be1", 1, 1), None));
 }
 
-/// A command needs the newer replication format only if it uses one of the new settings.
+/// A command needs the newer replication format only if it uses backup backends or slow start.
 #[test]
 fn backup_backends_and_slow_start_need_a_newer_replication_format() {
     let format = |change: fn(&mut Service)| {

@@ -95,8 +95,8 @@ fn removed_backend_stays_in_the_old_maglev_table_until_the_weight_transition_end
     let gone = m.web_service().backends.last().expect("the entry exists");
     assert!(gone.gone && !m.web_service().keeps_existing_flows(gone));
     assert_eq!(m.state.document().services[0].backends.len(), 2);
-    // A backend that returns with the same name and address keeps its ID, and must be checked
-    // again.
+    // A backend keeps its ID if it is added again with the same name and address during the weight
+    // transition. It must pass its health check again.
     m.apply_ok(Change::BackendAdd { service: "web".into(), backend: test_backend("be2", 2) });
     assert_eq!((m.backend_named("be2").id, m.backend_named("be2").health), (be2, Health::Unknown));
     m.set_health("be2", Health::Up);
@@ -501,8 +501,8 @@ fn stored_warning_needs_no_newer_format_and_is_readable_without_its_code() {
     let state = format!(r#"{{"results":[{{"result":{{"Ok":{json}}}}}]}}"#);
     assert_eq!(crate::state::formats::STATE_KEYS_BY_FORMAT.first_unknown_key(state.as_bytes(), 1), None);
 
-    // An earlier release sends a warning without its `data` field, and a later release may send an
-    // unknown warning code.
+    // An earlier release omits a warning's `data` field. A later release may send an unknown
+    // warning code.
     for other in [json.replace("\"data\"", "\"other\""), json.replace("preferred_node_unknown", "new_code")] {
         let read: CommandOutcome = serde_json::from_str(&other).unwrap();
         assert_eq!(read.warnings[0].to_problem(), outcome.warnings[0].to_problem());
@@ -541,7 +541,8 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
         std::slice::from_ref(&expired),
         "asked again"
     );
-    // After a restart the wall clock gives the elapsed time, clamped to the deadline.
+    // After a restart, the timer takes its elapsed time from the wall clock. The elapsed time is
+    // clamped between zero and the full drain duration.
     for (wall_ms, due) in [
         (started.started_ms + 40_000, at(60)),
         (started.started_ms - 3_600_000, at(100)),

@@ -82,8 +82,8 @@ fn replacing_or_removing_a_certificate_cancels_its_order() {
     assert!(m.state.orders.is_empty());
 }
 
-/// The leader must not replicate ACME orders while a node runs a release that does not support
-/// them. That release can still read a state that has no orders.
+/// The leader must not replicate ACME orders while any node runs a release without ACME support.
+/// Such a release can still read a state that has no orders.
 #[test]
 fn acme_orders_need_a_newer_replication_format() {
     let mut m = TestStateMachine::with_backends_up();

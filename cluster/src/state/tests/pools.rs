@@ -48,8 +48,8 @@ impl TestStateMachine {
         assert_eq!(State::decode(&self.state.encode()).unwrap(), self.state);
     }
 
-    /// Returns the last address byte and the weight of each backend of `web`. Backends whose
-    /// existing connections may not continue are left out.
+    /// Returns the last address byte and the weight of each backend of `web`. A backend is included
+    /// only if it may keep its existing connections.
     fn pool_weights(&self) -> Vec<(u8, u32)> {
         let web = self.web_service();
         let host =
@@ -61,7 +61,7 @@ impl TestStateMachine {
             .collect()
     }
 
-    /// Removes the backends that have left DNS and whose drain ends within `seconds`.
+    /// Removes each backend that has left DNS, if its drain ends within `seconds`.
     fn expire_dns_backend_drains(&mut self, seconds: u64) {
         let (mut timers, start) = (Timers::new(), Instant(0));
         let mut due = timers.update_from_state(&self.state, start, None).changes;

@@ -118,8 +118,8 @@ struct PreviouslySeenIds {
 }
 
 fn check_invariants(state: &State, seen: &mut PreviouslySeenIds) -> Result<(), TestCaseError> {
-    // The active configuration passes validation, except for errors about addresses that are still
-    // reserved for a previous owner.
+    // The active configuration passes validation. Address reservations for previous owners are not
+    // checked here.
     prop_assert_eq!(
         validate(&state.document(), &ValidationContext::default()).map_err(|p| format!("{p:?}")),
         Ok(vec![])
@@ -141,7 +141,7 @@ fn check_invariants(state: &State, seen: &mut PreviouslySeenIds) -> Result<(), T
         let epoch = seen.ownership_epoch_by_group.entry(g.id).or_default();
         prop_assert!(g.epoch >= *epoch, "epochs rise");
         *epoch = g.epoch;
-        // No other node may still answer for an address that has an owner.
+        // If an address has an owner, no other node may still answer ARP/ND for it.
         for held in state.held.iter().filter(|h| g.addresses().any(|a| a == h.address)) {
             prop_assert!(g.owner.is_none_or(|owner| owner == held.node) || g.assigned_index > held.index);
         }

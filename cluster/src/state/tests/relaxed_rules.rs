@@ -1,4 +1,5 @@
-//! Tests that earlier releases never receive configurations that they can read but would reject.
+//! Tests configurations that earlier releases can decode but would reject. Those releases must
+//! never receive such a configuration.
 
 use komainu_proto::domain::{Http, TlsProfile};
 
@@ -26,7 +27,8 @@ fn several_vips_outside_mode_http_need_format_5() {
         assert_eq!((change.first_unsupported_setting(5), required_format(change)), (None, 5));
     }
 
-    // The state needs the newer format as long as the history has a revision with several VIPs.
+    // The state needs the newer format while any revision in the history has a service with several
+    // VIPs.
     let mut m = TestStateMachine::new();
     m.apply_document(d);
     m.apply_document(Document::default());
@@ -48,8 +50,8 @@ fn default_client_ca_needs_format_5_only_if_the_port_has_a_different_one() {
     let with = |other| Document { services: vec![closed.clone(), other], ..three_backend_document() };
     assert_eq!([8443, 443].map(|port| required_format(apply_document_change(&with(open(port))))), [4, 5]);
 
-    // Earlier releases consider the two services to conflict, but can decode a command that adds
-    // just one of them. This release must therefore reject that command too.
+    // Earlier releases see a conflict between the two services. They can still decode a command
+    // that adds only the second service. This release must therefore reject that command too.
     let mut m = TestStateMachine::new();
     let certificate = Certificate {
         name: "shop".to_owned(),

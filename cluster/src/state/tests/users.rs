@@ -66,8 +66,8 @@ fn password_hash_is_never_printed() {
     assert!(!shown.contains("secret"), "{shown}");
 }
 
-/// A node of the first release would stop if it received a command or state that contains console
-/// users.
+/// The first release does not support console users. A node with that release would stop if it
+/// received a command or state with users.
 #[test]
 fn state_needs_a_newer_format_only_if_it_has_users() {
     let mut m = TestStateMachine::with_backends_up();

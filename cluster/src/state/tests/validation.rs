@@ -281,7 +281,7 @@ fn invalid_health_checks_are_rejected() {
     );
 }
 
-/// Returns a service with a port range whose backends have no port of their own.
+/// Returns a service with a port range. Its backends have no port of their own.
 fn port_range_service(name: &str, first: u16, last: u16, mode: Mode) -> Service {
     let mut service = test_service(name, "web", 100, first);
     (service.last_port, service.mode) = (Some(last), mode);

@@ -22,8 +22,8 @@ impl Validator<'_> {
                 );
             }
             if backend.dns_name.as_ref().is_some_and(String::is_empty) {
-                // Reject an empty `dns_name`, because an earlier release would treat it as absent
-                // and so apply the same log entry differently.
+                // Reject an empty `dns_name`. An earlier release would treat the empty name as
+                // absent, and would then apply the same log entry differently.
                 self.reject(
                     &format!("{path}.dns_name"),
                     "\"\"",
@@ -74,8 +74,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks the address of a backend. A loopback address refers to whichever balancer forwards
-    /// the connection.
+    /// Checks the address of a backend. A loopback address means that the backend runs on the
+    /// balancer that forwards the connection.
     fn check_backend_address(&mut self, path: &str, service: &Service, backend: &Backend) {
         let (address, mode) = (backend.address, service.mode);
         if !address.is_loopback() {
@@ -163,8 +163,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Rejects `nat-transparent` services that share a backend endpoint, because replies are
-    /// matched to their service by that endpoint alone.
+    /// Rejects `nat-transparent` services that share a backend endpoint. The data path uses only
+    /// that endpoint to find the service for a reply.
     pub(super) fn reject_shared_transparent_backends(&mut self) {
         let mut seen: BTreeMap<(IpAddr, u16, Protocol), &str> = BTreeMap::new();
         let document = self.document;

@@ -136,8 +136,8 @@ impl Validator<'_> {
     }
 
     /// Rejects a new group address that is assigned to a node, because the node would become
-    /// unreachable there. An address that is already in the active configuration only causes a
-    /// warning in `status`, so that it does not block unrelated changes.
+    /// unreachable at that address. Addresses in the active configuration are exempt, so that they
+    /// do not block unrelated changes. `status` warns about them instead.
     fn reject_address_assigned_to_node(&mut self, path: &str, address: IpAddr) {
         let context = self.context;
         if self.current_vip_groups_by_address.contains_key(&address) {

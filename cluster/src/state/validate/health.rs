@@ -8,10 +8,10 @@ use super::{Validator, quote_for_error_message};
 
 /// The maximum number of steps in a send/expect health check.
 const MAX_SEND_EXPECT_STEPS: usize = 32;
-/// The maximum length of a send/expect step in bytes, which is enough for a full-size datagram in
-/// hexadecimal.
+/// The maximum length of a send/expect step in bytes. The limit fits a full-size datagram written
+/// in hexadecimal.
 const MAX_SEND_EXPECT_STEP_LEN: usize = 8 * 1024;
-/// The maximum length of `user`, `password`, `database` and of a script argument, in bytes.
+/// The maximum length in bytes of `user`, `password`, `database` and each script argument.
 const MAX_CHECK_SETTING_LEN: usize = 1024;
 /// The maximum number of script arguments.
 const MAX_SCRIPT_ARGS: usize = 32;
@@ -27,8 +27,8 @@ impl Validator<'_> {
     }
 }
 
-/// Returns all errors in the protocol and script keys of `check`. Errors never repeat a password, a
-/// step or an argument, which may hold a secret.
+/// Returns all errors in the protocol and script keys of `check`. Errors never quote a password, a
+/// send/expect step or a script argument, because these may be secret.
 fn find_protocol_errors(check: &HealthCheck) -> Vec<FieldError> {
     let mut errors = FieldErrors(Vec::new());
     errors.check_keys_apply_to_check_type(check);

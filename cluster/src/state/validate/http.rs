@@ -1,5 +1,5 @@
-//! Validates services in mode `http`: their hosts, paths and TLS settings, and conflicts between
-//! services that share a listener.
+//! Validates the hosts, paths and TLS settings of services in mode `http`. Also detects conflicts
+//! between services that share a listener.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -54,19 +54,20 @@ const MAX_CUSTOM_HAPROXY_LINE_LEN: usize = 1000;
 /// The settings of a service without an `http` table, which matches all hosts and paths.
 static DEFAULT_HTTP_SETTINGS: LazyLock<Http> = LazyLock::new(Http::default);
 
-/// The combined settings of the HTTP services on one VIP and port, collected during validation to
-/// find conflicts. Each setting includes the name of a service that uses it, for error messages.
+/// The combined settings of all HTTP services on one VIP and port. Validation collects them to find
+/// conflicts. Each setting is stored with a service name for error messages.
 #[derive(Default)]
 struct Listener<'a> {
     /// Whether clients use TLS on this VIP and port.
     tls: Option<(bool, &'a str)>,
-    /// Each distinct `client_ca`, and whether all services that use it have a `tls_profile`.
+    /// The distinct `client_ca` values. Each has a flag that is true if all services with that
+    /// value have a `tls_profile`.
     client_ca: BTreeMap<Option<&'a str>, (&'a str, bool)>,
     /// The TLS settings of each host.
     tls_by_host: BTreeMap<&'a str, (TlsSettings<'a>, &'a str)>,
     /// Whether each host uses TLS passthrough.
     passthrough_by_host: BTreeMap<&'a str, (bool, &'a str)>,
-    /// The name of the service that uses each combination of host, path and header.
+    /// Maps each route (host, path and header) to the name of its service.
     routes: BTreeMap<Route<'a>, &'a str>,
 }
 
@@ -274,7 +275,8 @@ impl Validator<'_> {
         self.check_certificates_exist(path, service, http);
     }
 
-    /// Rejects TLS termination in a cluster without certificates, and warns about uncovered hosts.
+    /// Rejects TLS termination if the cluster has no certificates. Warns about hosts that no
+    /// certificate covers.
     pub(super) fn check_certificates_exist(&mut self, path: &str, service: &Service, http: &Http) {
         let Some(certificates) = self.context.certificate_hosts.as_ref().filter(|_| http.tls) else { return };
         if certificates.is_empty() {
@@ -339,7 +341,8 @@ impl Validator<'_> {
         http_keys!(ranges { self, path, http });
     }
 
-    /// Rejects settings that require reading requests in a service with `tls_passthrough`.
+    /// Checks a service with `tls_passthrough`. The proxy cannot read its requests, so settings
+    /// that depend on them are rejected.
     fn check_tls_passthrough(&mut self, path: &str, http: &Http) {
         if !http.tls_passthrough {
             return;
@@ -462,8 +465,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Validates a service against the others on its VIP and port. They must all be in mode `http`
-    /// and agree on TLS, and each route must belong to only one of them.
+    /// Checks a service against the other services on the same VIP and port. All of them must use
+    /// mode `http` and agree on TLS. No two of them may have the same route.
     fn check_shared_listeners<'a>(
         &mut self,
         path: &str,
@@ -500,10 +503,10 @@ impl Validator<'_> {
             listener.tls = Some((tls, &service.name));
             let client_ca = http.client_ca.as_deref().filter(|_| own);
             let is_passthrough = own && http.tls_passthrough;
-            // Different client CAs on one port require the key `tls_profile`, which the admin API
-            // adds automatically (`node/http/src/client_ca.rs`). Earlier releases allow only one
-            // `client_ca` per port. They do not know `tls_profile`, so such a configuration is
-            // never replicated to them.
+            // Services on one port may have different client CAs only if they set `tls_profile`.
+            // The admin API adds that key automatically (`node/http/src/client_ca.rs`). Earlier
+            // releases allow only one `client_ca` per port, but they never receive a configuration
+            // with the unknown key `tls_profile`.
             let is_by_host = http.tls_profile.is_some();
             let others =
                 listener.client_ca.iter().filter(|(other, _)| !is_passthrough && **other != client_ca);
@@ -603,7 +606,7 @@ fn is_valid_path(path: &str) -> bool {
         && path.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'?' | b'#'))
 }
 
-/// Returns whether `url` is an HTTP or HTTPS URL to which a path can be appended.
+/// Returns whether `url` is an HTTP or HTTPS URL that can serve as a base for a path.
 fn is_redirect_target(url: &str) -> bool {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     let fits = |rest: &str| !rest.is_empty() && !rest.starts_with(['/', ':']) && !rest.ends_with('/');
@@ -619,8 +622,8 @@ fn is_valid_header(text: &str) -> bool {
         && split_header(text).is_some_and(|(name, _)| !name.is_empty() && name.bytes().all(token))
 }
 
-/// Returns whether `text` is valid in `match_headers`. The header name may contain fewer characters
-/// than usual, because it becomes an argument in a HAProxy rule.
+/// Returns whether `text` is valid in `match_headers`. The header name becomes an argument in a
+/// HAProxy rule, so it may contain only letters, digits, `-` and `_`.
 fn is_valid_header_matcher(text: &str) -> bool {
     let name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
     text.len() <= MAX_PATH_LEN
@@ -638,8 +641,8 @@ fn lower_case_names<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<Stri
     names.map(|name| name.to_ascii_lowercase()).collect()
 }
 
-/// Returns the hosts that none of the certificate `names` covers. A wildcard covers exactly one
-/// label (RFC 9525 §6.3).
+/// Returns the hosts that match none of the certificate host names in `names`. A wildcard matches
+/// exactly one label (RFC 9525 §6.3).
 fn hosts_without_certificate_coverage<'a>(http: &'a Http, names: &HashSet<String>) -> Vec<&'a str> {
     let lacks = |host: &&str| {
         let host = host.to_ascii_lowercase();

@@ -100,9 +100,8 @@ impl Validator<'_> {
     }
 }
 
-/// Returns a service that takes all traffic for `port`, an entry in the group's `local_ports`. That
-/// happens only if services use the port on every VIP of `group`. Returns `None` if `port` is a
-/// range.
+/// Returns a service that hides `port`, which is an entry in the group's `local_ports`. The port is
+/// hidden only if services use it on every VIP of `group`. Returns `None` if `port` is a range.
 fn service_shadowing_local_port<'s>(
     group: &Group,
     services: &[&'s Service],

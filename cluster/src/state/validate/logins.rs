@@ -12,8 +12,8 @@ use crate::state::user::is_user_name;
 
 /// Maximum number of users in one service.
 const MAX_BASIC_AUTH_USERS: usize = 1000;
-/// Maximum cost of a bcrypt hash. At this cost a login blocks a thread of the proxy for 65 ms, and
-/// each further step doubles that time.
+/// Maximum cost of a bcrypt hash. At this cost, a login blocks a proxy thread for 65 ms. Each
+/// increment of the cost doubles that time.
 const MAX_BCRYPT_COST: u32 = 10;
 /// Maximum number of rounds in a `$5$` or `$6$` password hash. Verifying such a hash takes 18 ms.
 const MAX_SHA_ROUNDS: u32 = 50_000;

@@ -8,7 +8,7 @@ use super::{Validator, quote_for_error_message};
 use crate::state::limits::{MAX_BACKENDS_PER_SERVICE, MAX_DNS_BACKENDS_TOTAL};
 use crate::state::pool::{PoolName, max_dns_backends};
 
-/// The advice for a value of `backend_dns` that has the wrong form.
+/// The hint in the error message for a malformed `backend_dns` value.
 const DNS_NAME_FORMAT_HINT: &str =
     "use \"app.example.com:8080\" for A and AAAA records, or \"_app._tcp.example.com\" for SRV records";
 
@@ -123,7 +123,8 @@ impl Validator<'_> {
             );
             self.reject(path, limit, reason, "lower backend_dns_max");
         }
-        // Report an excessive total only once, at the first service that has `backend_dns`.
+        // All services share one limit on DNS-discovered backends. Check it only once, at the first
+        // service that has `backend_dns`.
         let document = self.document;
         let pools = || document.services.iter().filter(|s| s.backend_dns.is_some());
         if pools().next().is_some_and(|first| std::ptr::eq(first, service)) {

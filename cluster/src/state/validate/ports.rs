@@ -9,8 +9,8 @@ use komainu_proto::domain::{Backend, Mode, Ports, Protocol, Service};
 
 use super::{Validator, backend_path};
 
-/// Returns the pairs of port ranges that overlap. One range may lie inside another if `may_nest`
-/// returns true for them. The first range of each pair is the one that starts earlier or is larger.
+/// Returns the pairs of overlapping port ranges. Nested ranges are not reported if `may_nest`
+/// returns true for them. In each pair, the first range starts earlier or is larger.
 fn find_overlapping_ranges<T: Copy>(
     mut ranges: Vec<(Ports, T)>,
     may_nest: impl Fn(T, T) -> bool,
@@ -30,9 +30,8 @@ fn find_overlapping_ranges<T: Copy>(
     found
 }
 
-/// Identifies a backend of a `nat-transparent` service by its service index and backend index in
-/// the configuration. The other fields determine whether its replies could be confused with those
-/// of another service.
+/// Identifies a backend of a `nat-transparent` service by service index and backend index. The
+/// other fields help to detect replies that could belong to two services.
 #[derive(Clone, Copy)]
 struct TransparentBackendRef {
     service_index: usize,
@@ -106,8 +105,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Rejects `nat-transparent` backends with overlapping ports, because replies are matched to
-    /// their service by the backend's address and port alone.
+    /// Rejects `nat-transparent` backends with overlapping ports. The data path uses only the
+    /// backend's address and port to find the service for a reply.
     fn check_overlapping_backends(&mut self) {
         let document = self.document;
         let mut backends: BTreeMap<(IpAddr, Protocol), Vec<(Ports, TransparentBackendRef)>> = BTreeMap::new();
@@ -129,8 +128,9 @@ impl Validator<'_> {
                 backends.entry((backend.address, service.protocol)).or_default().push((ports, source));
             }
         }
-        // One port range may lie inside another on the same VIP. The service with the inner range
-        // receives the requests to those ports, so it also gets the replies from them.
+        // Port ranges on the same VIP may be nested. The service with the inner range receives the
+        // requests for the inner ports. The replies from those ports therefore belong to that
+        // service too.
         let may_nest = |outer: TransparentBackendRef, inner: TransparentBackendRef| {
             outer.vip == inner.vip && inner.replies_from_requested_port
         };

@@ -117,13 +117,14 @@ impl Validator<'_> {
         }
     }
 
-    /// Validates a service's forwarding mode and VIP group. A service is validated once per VIP.
-    /// `is_copy` is true after the first VIP, when the VIP list has already been checked.
+    /// Validates a service's forwarding mode and VIP group. This runs once for each VIP of the
+    /// service. `is_copy` is true for the second and later VIPs, and avoids checking the VIP list
+    /// again.
     fn check_forwarding_mode(&mut self, path: &str, service: &Service, is_copy: bool) {
         let document = self.document;
-        // Mode `tunnel` requires `encapsulation`, which deliberately has no default. Earlier
-        // releases would reject mode `tunnel`. Requiring a key that they do not know ensures that
-        // such a service is never replicated to them.
+        // Mode `tunnel` requires the key `encapsulation`, which deliberately has no default.
+        // Earlier releases would reject mode `tunnel`. They do not know the key, so they never
+        // receive such a service.
         match (service.mode, service.encapsulation) {
             (Mode::Tunnel, None) => {
                 let reason = "mode tunnel requires an encapsulation";

@@ -1,5 +1,5 @@
-//! Validates services in mode `tcp`: the keys of `[service.tcp]`, and that each service has its VIPs
-//! and port to itself.
+//! Validates services in mode `tcp`. Checks the keys of `[service.tcp]`, and checks that no other
+//! service uses the same VIP and port.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -50,9 +50,9 @@ pub struct Service {
     pub backends: Vec<(String, SocketAddr)>,
 }
 
-/// Returns the TOML for an HTTP health check of `/healthz` on `port`, run every `interval_ms`.
-/// Three consecutive failures mark a backend down, so a machine that stalls for three intervals can
-/// make a healthy backend appear dead.
+/// Returns the TOML for an HTTP health check that requests `/healthz` on `port` every
+/// `interval_ms`. Three consecutive failures mark a backend down. A healthy backend can therefore
+/// appear dead if the machine stalls for three intervals.
 pub fn http_check_toml(port: u16, interval_ms: u32) -> String {
     format!(
         "type = \"http\"\npath = \"/healthz\"\nport = {port}\ninterval_ms = {interval_ms}\ntimeout_ms = {interval_ms}\nrise = 2\nfall = 3\n"

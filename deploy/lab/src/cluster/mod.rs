@@ -54,7 +54,8 @@ pub struct Cluster {
     nodes: BTreeMap<String, Node>,
     binary: PathBuf,
     key_path: PathBuf,
-    /// The `lane` (data path) in the node configuration files. `None` uses the default.
+    /// The value of the `lane` key, which selects the data path in each node's configuration file.
+    /// `None` uses the default.
     data_path: Option<String>,
     node_env_vars: Vec<(String, String)>,
     /// The lab that the nodes run in.
@@ -286,8 +287,8 @@ impl Cluster {
         monitor_pids(self.node_process(name).pid()).first().copied()
     }
 
-    /// Kills a node and its monitor process with SIGKILL, so that the other nodes are not notified,
-    /// as in a power failure. Returns the time of the signal.
+    /// Kills a node and its monitor process with SIGKILL. As in a power failure, the other nodes
+    /// get no notification. Returns the time of the signal.
     pub fn kill_daemon_and_monitor(&mut self, name: &str) -> Instant {
         let Some(process) = self.node_mut(name).process.take() else { return Instant::now() };
         for monitor in monitor_pids(process.pid()) {
@@ -485,8 +486,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns the path of the binary under test: `KOMAINU_BIN` if set, otherwise `komainu` in the test
-/// executable's directory or in its parent directory.
+/// Returns the path of the binary under test. `KOMAINU_BIN` gives the path if it is set. Otherwise
+/// this looks for `komainu` next to the test executable, and then one directory higher.
 ///
 /// # Errors
 /// Fails if the binary does not exist.

@@ -146,8 +146,8 @@ pub struct ServiceStatus {
     pub name: String,
     /// The service's backends.
     pub backends: Vec<BackendStatus>,
-    /// Whether the service's backends changed so recently that flows from before the change may
-    /// still exist.
+    /// Whether the service is in a transition after a backend change. Flows from before the change
+    /// may still exist during the transition.
     #[serde(default)]
     pub in_transition: bool,
 }

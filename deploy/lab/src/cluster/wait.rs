@@ -6,9 +6,9 @@ use crate::error::{LabError, Result};
 
 /// The minimum pause between two polls.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(20);
-/// The maximum pause between two polls. Below this limit, the pause equals the duration of the
-/// previous poll. The pause keeps polls, most of which start a process, from taking CPU time from
-/// the nodes under test.
+/// The maximum pause between two polls. Below this limit, each pause lasts as long as the previous
+/// poll took. Most polls start a process, so polling without a pause would take CPU time from the
+/// nodes under test.
 const MAX_POLL_PAUSE: Duration = Duration::from_millis(200);
 
 /// Calls `check` repeatedly until it returns `Ok`. Its `Err` value describes the current state.

@@ -31,8 +31,9 @@ impl Output {
         }
     }
 
-    /// Prints a demo event. Text output shows only the description `sentence`. JSON output also
-    /// includes `word` as the event name, and `figures` as the measured values.
+    /// Prints a demo event. `word` is the event's name, `sentence` is its description, and
+    /// `figures` holds the measured values. Text output shows only the description, while JSON
+    /// output has all three.
     pub fn print_event(&self, word: &str, sentence: &str, figures: Value) {
         if self.is_json {
             self.print_json_event(word, sentence, figures);

@@ -28,8 +28,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const HEALTH_CHECK_INTERVAL_MS: u32 = 160;
 /// How long a client waits for one response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest failover outage that still passes. It is far above the typical value, to allow for busy
-/// machines.
+/// The longest failover outage that the demo accepts. The limit is far above the typical value, to
+/// allow for busy machines.
 const MAX_FAILOVER_OUTAGE: Duration = Duration::from_secs(2);
 /// Number of datagrams that a switchover may lose, to allow for scheduling delays.
 const MAX_SWITCHOVER_LOST_DATAGRAMS: u64 = 2;

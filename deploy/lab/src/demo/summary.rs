@@ -7,8 +7,8 @@ use serde::Serialize;
 pub struct Summary {
     /// Whether every check passed.
     pub ok: bool,
-    /// Longest time in milliseconds without a reply when the owner is killed with SIGKILL, for a
-    /// client that sends one datagram per millisecond.
+    /// The longest gap between replies after the owner is killed with SIGKILL, in milliseconds. The
+    /// client sends one datagram per millisecond.
     pub owner_killed_gap_ms: u64,
     /// Number of datagrams lost during `komainu switchover`, for a client that sends one datagram
     /// per millisecond.
