@@ -131,8 +131,8 @@ impl Download {
 }
 
 /// Checks that `count` keep-alive connections to `host` and one running download survive two
-/// switchovers. After each switchover, it sends a request on every connection, including
-/// connections opened since the previous switchover. Returns a description of each failure.
+/// switchovers. After each switchover, the function sends requests on all keep-alive connections
+/// and then opens a few more. Returns a description of each failure.
 pub fn check_connections_survive_switchovers(bed: &TestBed, host: &str, count: usize) -> Vec<String> {
     let config = tls_config_with_ca(&bed.cluster.lab.dir().join(CA_FILE));
     let open =

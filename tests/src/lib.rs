@@ -67,8 +67,8 @@ pub const GROUP_NAME: &str = "web";
 /// lab's directory. Only useful together with `KOMAINU_LAB_KEEP`.
 const PACKET_CAPTURE_ENV_VAR: &str = "KOMAINU_LAB_PCAP";
 
-/// Environment variable that selects the data path (`af_packet`, `tc` or `xdp`) for tests that do
-/// not select one. Use it to run the whole suite on another data path.
+/// Environment variable that sets the default data path of the tests: `af_packet`, `tc` or `xdp`.
+/// Use the variable to run the whole suite on another data path. A test can override this default.
 const DATA_PATH_ENV_VAR: &str = "KOMAINU_TEST_LANE";
 
 std::thread_local! {
@@ -82,8 +82,8 @@ pub fn with_data_path(lane: DataPathKind, test: impl FnOnce()) {
     SELECTED_DATA_PATH.set(None);
 }
 
-/// Returns the `lane` value for the node configuration files, from [`with_data_path`] or the
-/// environment. `None` means `auto`.
+/// Returns the data path name for the `lane` key of the node configuration files. The name comes
+/// from [`with_data_path`] or from the environment. `None` means `auto`.
 pub fn configured_data_path() -> Option<String> {
     SELECTED_DATA_PATH
         .get()
@@ -221,7 +221,7 @@ impl TestBed {
     }
 
     /// Sends batches of 60 requests to the IPv4 HTTP service until the predicate `good` accepts a
-    /// batch's results. Retries are needed because `status` shows a configuration change shortly
+    /// batch's results. The retries cover a short delay: `status` shows a configuration change
     /// before the data path applies it.
     pub fn send_requests_until(&self, what: &str, good: impl Fn(&RequestCounts) -> bool) -> RequestCounts {
         komainu_lab::cluster::wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {

@@ -1,6 +1,6 @@
-//! A data path without a network, for one service. Frames go either through the user-space engine
-//! alone, as with `af_packet`, or through the eBPF program by `BPF_PROG_TEST_RUN`, with the engine
-//! handling the frames that the program passes to user space.
+//! A data path for one service that runs without a network. In one setup, the user-space engine
+//! handles all frames, as with `af_packet`. In the other setup, the eBPF program runs first
+//! (through `BPF_PROG_TEST_RUN`) and passes some frames to the engine.
 //!
 //! The clients are behind a router, and all other hosts are on one IPv4 network. Using the eBPF
 //! program requires root.
@@ -230,8 +230,8 @@ impl TestDataPath {
         &mut self.engine
     }
 
-    /// From now on, leaves flow events in the ring buffer until a frame is passed to user space or
-    /// [`TestDataPath::apply_flow_events`] is called.
+    /// Defers future flow events, so that they stay in the ring buffer. They are applied when a
+    /// frame reaches user space or when the test calls [`TestDataPath::apply_flow_events`].
     pub fn defer_flow_events(&mut self) {
         self.defers_flow_events = true;
     }

@@ -43,8 +43,8 @@ const DEFAULT_CHECK_PORT: u16 = 8081;
 const TEST_STEP_TIMEOUT: Duration = Duration::from_secs(240);
 /// The pause between two `status` calls, as a multiple of the previous call's duration.
 const STATUS_POLL_PAUSE_FACTOR: u32 = 3;
-/// The test considers a dead backend to be out of rotation once no request has failed for this
-/// long. While it is in rotation, it gets one in three requests.
+/// How long all requests must succeed before the test considers a dead backend to be out of
+/// rotation. A backend that is still in rotation gets one in three requests.
 const MIN_ERROR_FREE_TIME: Duration = Duration::from_millis(1500);
 
 /// The parameters of a scalability test.
@@ -72,15 +72,15 @@ pub struct ScaleResults {
     /// Milliseconds from `apply` until all new backends are up.
     #[serde(rename = "up_ms")]
     pub all_backends_up_ms: u64,
-    /// Longest outage of an existing service between `apply` and all backends being up, in
-    /// milliseconds.
+    /// Longest outage of an existing service, in milliseconds. The measurement starts at `apply`
+    /// and ends when all backends are up.
     #[serde(rename = "silent_ms")]
     pub longest_outage_ms: u64,
-    /// Number of times the VIP changed its owner during that period.
+    /// Number of times that the VIP changed its owner while the new backends were coming up.
     #[serde(rename = "moved")]
     pub owner_changes: u64,
-    /// Milliseconds for which requests failed after a backend died, with all new backends
-    /// configured.
+    /// How long requests failed after a backend died, in milliseconds. All new backends were
+    /// already configured at that time.
     #[serde(rename = "dead_ms")]
     pub backend_failover_ms: u64,
     /// CPU time of `komainu status`, in milliseconds.

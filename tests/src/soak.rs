@@ -36,7 +36,7 @@ const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between new TCP connections, and the timeout for each.
 const NEW_CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
 const NEW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeouts for opening all long-lived connections and for their liveness check.
+/// Timeouts for opening all long-lived connections, and for checking that they are still alive.
 const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Allowances for the leak check. During the last two thirds of the soak test, memory and file

@@ -31,7 +31,7 @@ struct TestScheduler {
     waiting_shared_tests: usize,
     exclusive_test_running: bool,
     waiting_exclusive_tests: usize,
-    /// Whether the exclusive tests are being run, during which no other test may start.
+    /// Whether the scheduler is running the exclusive tests. No other test may start in this phase.
     in_exclusive_test_phase: bool,
 }
 

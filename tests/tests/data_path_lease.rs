@@ -197,8 +197,9 @@ fn arp_and_nd_for_the_vip_are_answered_only_with_a_lease(kind: DataPathKind) {
     }
 }
 
-/// When a daemon dies, its monitor process stops the eBPF program's ARP and neighbour discovery
-/// replies with `ArpNdpSuppressor`, and then notifies the other nodes.
+/// Tests `ArpNdpSuppressor`, which stops the eBPF program's ARP and neighbour discovery replies.
+/// When a daemon dies, its monitor process applies this suppression and then notifies the other
+/// nodes.
 fn ebpf_program_keeps_forwarding_while_arp_and_nd_replies_are_suppressed(kind: DataPathKind) {
     let lab = build_lab();
     let lane = data_path::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None)).unwrap();
@@ -262,8 +263,8 @@ fn paused_process_forwards_no_queued_frames_when_it_resumes(kind: DataPathKind) 
     if kind == DataPathKind::Xdp {
         lab.prepare_for_xdp(&["lb1"]).unwrap();
     }
-    // The child process runs a data path with a lease renewal thread and a UDP service on `PORT` in
-    // mode `dsr`.
+    // The child process runs a data path and a lease renewal thread. The data path serves one UDP
+    // service in mode `dsr` on `UDP_SERVICE_PORT`.
     let mut command = Command::new(env!("CARGO_BIN_EXE_lane-child"));
     command.args([&UDP_SERVICE_PORT.to_string(), kind.as_str()]);
     let log = lab.dir().join("child.log");

@@ -229,8 +229,8 @@ fn tcp_transfer_of_100_mib_arrives_intact_in_every_mode_and_family(kind: DataPat
     }
 }
 
-/// Regression test: the tc program made the kernel copy every IPv4 GSO packet, because it always
-/// pulled enough bytes into the linear area for the longest possible headers.
+/// Regression test: the tc program made the kernel copy every IPv4 GSO packet. The program always
+/// pulled the maximum header length into the socket buffer's linear area.
 #[test]
 fn tc_program_does_not_copy_gso_packets() {
     let fixture = TrafficFixture::build(DataPathKind::Tc);

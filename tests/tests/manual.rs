@@ -39,14 +39,14 @@ role = "balancer"
 service = { interface = "eth0" }
 "#;
 
-/// An invalid key that the test adds to each example of a node configuration file. It makes
-/// `komainu check` stop after reporting the file's errors, so that the command never probes the
-/// test machine's network.
+/// An invalid key that the test adds to each example node configuration file. The key makes
+/// `komainu check` report the file's errors and stop. The command therefore never probes the test
+/// machine's network.
 const DELIBERATELY_UNKNOWN_CONFIG_KEY: &str = "stop_after_parsing";
 
-/// Commands that only send a request to a node. They are run against a socket that does not exist,
-/// which also detects missing arguments. Other commands could change the test machine, so they are
-/// run with a trailing `--help`, which still detects unknown options and invalid values.
+/// Commands that only send a request to a node. The test runs them against a nonexistent socket,
+/// and so also detects missing arguments. All other commands could change the test machine, so they
+/// get a trailing `--help`; this still detects unknown options and invalid values.
 const CLIENT_COMMANDS: [&str; 16] = [
     "alert",
     "apply",
@@ -247,7 +247,8 @@ fn link_targets(prose: &str) -> Vec<&str> {
     outside_code.flat_map(|text| text.split("](").skip(1)).filter_map(|rest| rest.split(')').next()).collect()
 }
 
-/// Returns every path of a Markdown file below the `docs` directory in `text`, with its anchor.
+/// Finds the references to Markdown files under `docs` in `text`. Returns each path together with
+/// its anchor.
 fn page_references(text: &str) -> Vec<&str> {
     let is_path_character = |c: char| c.is_ascii_alphanumeric() || "/._-#".contains(c);
     text.split(|c| !is_path_character(c))

@@ -57,8 +57,8 @@ fn start_serving(test_env: &ServiceTestEnv) -> Result<()> {
     test_env.wait_until_served().map(drop)
 }
 
-/// Installs and sets up a node from the package as described in `docs/install.md`, and removes it
-/// again.
+/// Installs the package and sets up a node, as described in `docs/install.md`. Then removes the
+/// package again.
 fn check_package_install(test_env: &mut ServiceTestEnv) -> Result<()> {
     // The previous test case left a node configuration file and a link behind. Purging the package
     // must keep both, and must print a message that says so.
@@ -240,8 +240,8 @@ fn check_https_service(test_env: &mut ServiceTestEnv) -> Result<()> {
         Ok(())
     };
     let proxies = || -> Result<Vec<String>> {
-        // Match only Komainu's proxies, not the distribution's HAProxy service with its
-        // configuration file.
+        // Match only Komainu's HAProxy processes. The pattern excludes the distribution's HAProxy
+        // service, which is started with a regular configuration file.
         let found = test_env.container.run_shell(
             "for p in /proc/[0-9]*; do tr '\\0' ' ' <$p/cmdline 2>/dev/null | grep -q '^[^ ]*haproxy -db -f /proc/self/fd' && basename $p; done; true",
         )?;
@@ -292,8 +292,8 @@ fn check_failover_after_kill(test_env: &mut ServiceTestEnv) -> Result<()> {
     }
     test_env.wait_until_served()?;
     kill_daemon(test_env)?;
-    // The monitor process, in the same cgroup, must survive the daemon long enough to notify the
-    // peers that the daemon has died.
+    // The monitor process must outlive the daemon, although both are in the same cgroup. The
+    // monitor needs this time to notify the peers of the daemon's death.
     test_env.cluster.wait_for_log_line("lb2", &[crate::DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT)?;
     test_env.wait_for_status("lb2 to own the VIPs, and three voters", |s| {
         is_formed(s) && s.owner(GROUP_NAME) == Some("lb2")
@@ -345,7 +345,8 @@ fn check_binary_upgrade(test_env: &mut ServiceTestEnv) -> Result<()> {
 }
 
 /// Regression test: under systemd 247 to 252.6, `ProtectClock=yes` blocked access to /dev/net/tun,
-/// because it implies `DeviceAllow=char-rtc r`. This test sets that line in a drop-in file.
+/// because it implies `DeviceAllow=char-rtc r`. This test puts the `DeviceAllow` line into a
+/// drop-in file.
 fn check_blocked_devices(test_env: &mut ServiceTestEnv) -> Result<()> {
     let allow_only = |lines: &str| -> Result<()> {
         test_env

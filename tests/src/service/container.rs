@@ -18,8 +18,8 @@ const COMMAND_TIMEOUT_SECONDS: &str = "60";
 /// Number of journal lines shown when a case fails.
 const JOURNAL_LINES: &str = "60";
 
-/// A unit that provides what a real machine has but a container lacks: a writable /sys, writable
-/// network sysctls, and a bpffs.
+/// A systemd unit that makes the container resemble a real machine. It makes /sys and the network
+/// sysctls writable, and mounts a bpffs.
 const HOST_MOUNTS_UNIT: &str = "[Unit]
 Description=What a real machine has mounted
 DefaultDependencies=no

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 
 /// Directory in which the root file systems and the package are cached.
 pub const CACHE_DIR: &str = "target/service";
-/// Packages to preinstall: systemd as PID 1, `ip` for debugging, and the packages that Komainu's
-/// package recommends, because the container cannot reach a package mirror.
+/// Packages to preinstall: systemd as PID 1, `ip` for debugging, and the recommended dependencies
+/// of Komainu's package. The container cannot reach a package mirror to install them later.
 const PREINSTALLED_PACKAGES: &str = "systemd,systemd-sysv,dbus,iproute2,haproxy";
 
 /// A Debian release, chosen for its systemd version.

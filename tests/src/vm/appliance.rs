@@ -33,7 +33,8 @@ pub struct Appliance {
     ssh_host: Host,
     dir: PathBuf,
     package: PathBuf,
-    /// The qcow2 image for KVM, and the VMDK image from the OVA for VMware and VirtualBox.
+    /// Two disk images: the qcow2 image for KVM, and the OVA's VMDK image for VMware and
+    /// VirtualBox.
     disk_images: [Disk; 2],
 }
 

@@ -35,8 +35,8 @@ const BENCHMARKED_FORWARDERS: [&str; 10] = [
 ];
 /// One CPU forwards the packets. The other runs the benchmark itself and background work.
 const CPU_COUNT: u32 = 2;
-/// The VM's memory size. It must fit all data paths that one benchmark compares, because they run
-/// side by side.
+/// The VM's memory size. A benchmark runs several data paths side by side, and all of them must fit
+/// into this memory.
 const MEMORY_MIB: u32 = 3072;
 /// The start script prints this text, followed by the exit status of `bench`.
 const EXIT_STATUS_LINE_PREFIX: &str = "bench exited with status ";

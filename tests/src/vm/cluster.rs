@@ -412,8 +412,8 @@ fn timing_config_section(lease_ms: u64) -> String {
     format!("[timing]\nbeat_ms = {beat}\nlease_ms = {lease_ms}\nelection_ms = [{shortest}, {longest}]\n")
 }
 
-/// Returns the script that a VM runs after mounting its disk. It configures the names and addresses
-/// of the lab host, and runs the daemon in the same way as the unit file.
+/// Returns the script that a VM runs after mounting its disk. The script gives the VM the names and
+/// addresses of the lab host. It then runs the daemon as the systemd unit file would.
 fn render_start_script(host: &Host, dir: &Path, node_file: &Path) -> String {
     let (name, dir, node_file) = (host.name(), dir.display(), node_file.display());
     let mut script =

@@ -23,8 +23,8 @@ const BUSYBOX_PATH: &str = "/bin/busybox";
 /// Path of the `komainu` binary, as in the unit file.
 pub const KOMAINU_PATH: &str = "/usr/local/bin/komainu";
 
-/// Builds the initramfs archive, with `binary` at the path `at`, its shared libraries, and the
-/// additional kernel modules in `extra_modules`.
+/// Builds the initramfs archive, with `binary` at the path `at`. The archive also contains the
+/// binary's shared libraries and the additional kernel modules in `extra_modules`.
 ///
 /// # Errors
 /// Fails if a required file is missing.

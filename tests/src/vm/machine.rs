@@ -256,9 +256,9 @@ impl VirtualMachine {
     }
 }
 
-/// Raises a process's scheduling priority, so that other work on the host does not delay an
-/// emulated CPU for longer than a lease. Linux first divides CPU time between sessions (sched(7),
-/// autogroup), so the process's own nice value is not enough.
+/// Raises a process's scheduling priority. Otherwise, other work on the host could delay an
+/// emulated CPU for longer than a lease. The process's own nice value is not enough, because Linux
+/// first divides CPU time between sessions (sched(7), autogroup).
 fn raise_process_priority(pid: i32) {
     // Without the privilege or autogroup support, the process keeps its normal priority.
     let _ = fs::write(format!("/proc/{pid}/autogroup"), QEMU_NICENESS);

@@ -39,9 +39,8 @@ pub struct PacketRecorder {
 }
 
 impl PacketRecorder {
-    /// Starts capturing the packets that `hosts` send with one of `addresses` as source or
-    /// destination. Traffic of the hosts themselves is excluded, because a standby balancer sends
-    /// its own probes to the VIPs.
+    /// Starts a capture of the packets that `hosts` forward from or to `addresses`. The hosts' own
+    /// traffic is excluded, because a standby balancer sends probes to the VIPs.
     ///
     /// # Errors
     /// Fails if a raw socket cannot be opened.
@@ -92,8 +91,8 @@ impl Drop for PacketRecorder {
     }
 }
 
-/// Returns the member of `addresses` that is the source or destination of the packet in an Ethernet
-/// frame. Neighbour discovery packets are ignored.
+/// Returns the source or destination IP address of an Ethernet frame if `addresses` contains that
+/// address. Neighbour discovery packets are ignored.
 fn find_vip_group_address(frame: &[u8], addresses: &[IpAddr]) -> Option<IpAddr> {
     let ethertype = u16::from_be_bytes(*frame.get(12..14)?.first_chunk()?);
     let ends: [IpAddr; 2] = match ethertype {

@@ -71,8 +71,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a fake QEMU that sends the first of `lines` immediately, and the next one after each
-    /// line that it reads.
+    /// Starts a fake QEMU that sends `lines` one at a time. It sends the first line immediately.
+    /// Each further line is the reply to one QMP command.
     fn start_fake_qemu(
         lines: &'static [&'static str],
     ) -> (tempfile::TempDir, std::thread::JoinHandle<Vec<String>>) {

@@ -24,8 +24,9 @@ const WARM_UP_DATAGRAMS: u64 = 200;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the old owner is observed after it resumes. This spans many leases.
 const OLD_OWNER_OBSERVATION_TIME: Duration = Duration::from_secs(3);
-/// Settings for the long-lived TCP connections: the interval between one-byte echo requests, the
-/// timeout for opening all connections, and the timeout for checking that they are alive.
+/// Settings for the long-lived TCP connections. The first is the interval between one-byte echo
+/// requests. The other two are the timeouts for opening all connections and for checking that they
+/// are alive.
 const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,8 +40,8 @@ const MAX_REPORTED_STALE_FRAMES: usize = 2000;
 /// old owner.
 const STALE_ARP_CLIENT: &str = "watch";
 
-/// The stale frames that the old owner sent for the group's addresses after it resumed, while
-/// another node owned them.
+/// The stale frames that the old owner sent after its VM resumed. A frame is stale if it uses a
+/// group address that another node already owned.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct StaleTraffic {
     /// Number of replies to ARP requests and neighbour solicitations.
@@ -61,7 +62,8 @@ pub struct StaleTraffic {
     pub frames: Vec<StaleFrame>,
 }
 
-/// A frame that the old owner sent for the group's addresses after it had lost them.
+/// A stale frame from the old owner. The frame uses a VIP group address that this node had already
+/// lost.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StaleFrame {
     /// Milliseconds since the resume command.
@@ -107,9 +109,9 @@ pub struct RoundResult {
     /// The stale frames that the old owner sent after it resumed.
     #[serde(rename = "stale")]
     pub stale_traffic: StaleTraffic,
-    /// The time in milliseconds from the old owner's last stale ARP or NDP reply to the new owner's
-    /// next announcement of the address. Until that announcement, a client that received the stale
-    /// reply sends to the wrong node. `None` if there was no stale reply or no announcement.
+    /// Milliseconds from the old owner's last stale ARP or NDP reply until the new owner announced
+    /// the address again. During this time, a client that received the stale reply sends to the
+    /// wrong node. `None` if there was no stale reply or no announcement.
     #[serde(rename = "corrected_ms")]
     pub reannounced_after_ms: Option<u64>,
     /// Whether the VIP moved again after the failover. If so, frames from the old owner may be
@@ -371,9 +373,8 @@ impl StaleTraffic {
 
 impl RoundResult {
     /// Checks the results of this round against the limits. `unnoticed` is how long a resumed VM
-    /// may keep acting as the VIP owner. Its clocks were paused too, so it notices the pause only
-    /// at the next heartbeat. By then it has processed the frames that were queued in its
-    /// interface.
+    /// may keep acting as the VIP owner. The VM's clocks were paused too, so the VM notices the
+    /// pause only at the next heartbeat, after processing its queued frames.
     fn check_limits(&mut self, unnoticed: Duration) {
         let unnoticed_ms = unnoticed.as_secs_f64() * 1e3;
         if let (false, Some(last)) = (self.owner_changed_again, self.stale_traffic.last_frame_ms)

@@ -15,8 +15,8 @@ use super::upgrade::binary_for_replication_format;
 
 const WEBHOOK_PORT: u16 = 8099;
 const ONE_DAY: Duration = Duration::from_secs(86_400);
-/// How long the test waits for an alert message. This is longer than the minimum interval between
-/// alert messages plus all delays before sending.
+/// How long the test waits for an alert message. The timeout covers both the minimum interval
+/// between messages and all delays before a message is sent.
 const ALERT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a plain HTTP webhook on the loopback interface of each balancer. Returns the alerts that
@@ -59,8 +59,8 @@ fn add_expiring_certificate(bed: &TestBed, name: &str) {
         .unwrap();
 }
 
-/// Waits until all pending alerts have arrived. To do so, it raises one more alert as a marker,
-/// which cannot arrive before the earlier alerts.
+/// Waits until all pending alerts have arrived. The function raises one more alert as a marker and
+/// waits for it. The marker cannot overtake the earlier alerts.
 fn wait_for_all_pending_alerts(
     bed: &TestBed,
     alerts: &Receiver<Value>,
@@ -79,9 +79,9 @@ fn wait_for_all_pending_alerts(
     }
 }
 
-/// Tests alerts in two stages of a rolling upgrade from 0.4.0. In the first stage, a 0.4.0 node
-/// sends alerts for the warnings that upgraded nodes report. In the second stage, an upgraded node
-/// sends alerts and uses the alert state that 0.4.0 stored.
+/// Tests alerts in two stages of a rolling upgrade from 0.4.0. In the first stage, upgraded nodes
+/// report warnings, and a 0.4.0 node sends the alerts. In the second stage, an upgraded node sends
+/// the alerts and uses the alert state stored by 0.4.0.
 ///
 /// CI does not build 0.4.0, so run this test with `make upgrade-test`.
 #[test]

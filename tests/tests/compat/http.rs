@@ -1,5 +1,5 @@
-//! Services in mode `http` in a cluster that includes the first release, which does not support
-//! them.
+//! Tests services in mode `http` while a node still runs the first release. That release does not
+//! support this mode.
 
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};

@@ -54,8 +54,8 @@ fn released_binaries() -> Vec<PathBuf> {
     all
 }
 
-/// Starts a cluster in which the nodes selected by `is_old` run the binary `old`, and opens
-/// connections through it. Also returns the owner's name.
+/// Starts a cluster and opens connections through it. The nodes that `is_old` selects run the
+/// binary `old`. Also returns the owner's name.
 fn start_cluster_under_load(old: &Path, is_old: impl Fn(&str) -> bool) -> (TestBed, ConnectionPool, String) {
     let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, StandardTopology::default());
     for node in bed.cluster.node_names() {
@@ -137,9 +137,9 @@ fn upgrade_and_downgrade(old: PathBuf) {
     assert!(services.iter().any(|s| s.name == "extra"), "the service added during the upgrade was lost");
 }
 
-/// Tests a failover between nodes that run different releases. The standby must accept the owner's
-/// synchronised flows and its crash notification. The killed node then restarts with the other
-/// release, and must take over the kernel state of its previous daemon.
+/// Tests a failover between nodes that run different releases. The standby must accept the
+/// synchronised flows and the crash notification from the owner. The killed node then restarts with
+/// the other release, and must take over the kernel state of its previous daemon.
 #[test]
 fn connections_survive_a_failover_between_different_releases() {
     released_binaries().into_iter().for_each(kill_each_owner_in_turn);

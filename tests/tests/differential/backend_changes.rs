@@ -45,8 +45,8 @@ fn drain_add_and_fail_backends(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
     path.install_plan(&backends);
     let up = path.punted_frames();
     assert_flows_keep_their_backends(&mut path, "drained", &flow_backends, &[]);
-    // While the old and the new Maglev table are both in use, the eBPF program must pass only the
-    // flows that need connection tracking to user space.
+    // Both the old and the new Maglev table are now in use. The eBPF program may pass a flow to
+    // user space only if that flow needs connection tracking.
     let up = path.punted_frames() - up;
     assert!(
         up < u64::from(ESTABLISHED_FLOW_COUNT) / 10,

@@ -1,6 +1,6 @@
 //! A lease expires at the exact nanosecond, although the eBPF program caches its clock reading
-//! across packets. After a machine was paused, the program may forward only the few frames that
-//! still use the cached reading.
+//! across packets. The only exception is a machine that resumes after a pause. There, the program
+//! may forward a few frames with the outdated reading.
 
 use std::sync::Arc;
 

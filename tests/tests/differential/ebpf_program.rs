@@ -175,8 +175,9 @@ fn ebpf_hashes_match_the_engine() {
     }
 }
 
-/// For every reachable state of a flow whose packets pass the balancer in both directions, the eBPF
-/// program must make the same transitions as `flow/state.rs`.
+/// The eBPF program must make the same flow state transitions as `flow/state.rs`. The test covers
+/// every reachable state of a bidirectional flow, where the balancer sees both requests and
+/// replies.
 #[test]
 fn ebpf_flow_state_transitions_match_the_engine() {
     let harness = EbpfTestHarness::load().unwrap_or_else(|e| panic!("{e}"));

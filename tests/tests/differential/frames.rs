@@ -125,8 +125,9 @@ fn client_request(rng: &mut Rng, plan: &ForwardingPlan, super_frames: bool) -> F
     tcp_or_udp_frame(rng, (protocol, flags), from, to, port, super_frames)
 }
 
-/// Returns the backend's port `own`. If `own` is 0, the backend keeps the client's destination
-/// port, so this returns a port that clients of the service use.
+/// Returns `own`, the backend's configured port, unless it is 0. Port 0 means that the backend
+/// keeps the client's destination port. In that case, returns a port that the service's clients
+/// use.
 fn backend_or_service_port(rng: &mut Rng, service: &ServicePlan, own: u16) -> u16 {
     match service.last_port {
         _ if own != 0 => own,

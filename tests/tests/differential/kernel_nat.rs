@@ -200,8 +200,9 @@ fn no_flow_update_is_lost_while_the_table_grows() {
     }
 }
 
-/// Tests a race in NAT tuple allocation. Two CPUs and the user-space engine may each find the same
-/// tuple free and insert it into different slots of the flow hash table, but only one may keep it.
+/// Tests a race in NAT tuple allocation between two CPUs and the user-space engine. Each may find
+/// the same tuple free and insert it into a different slot of the flow hash table. Only one of them
+/// may keep the tuple.
 #[test]
 fn concurrent_cpus_and_engine_never_allocate_the_same_nat_tuple() {
     const ROUND_COUNT: u32 = 60;
@@ -352,9 +353,9 @@ fn unanswered_udp_flows_can_use_all_snat_ports() {
         let different: BTreeSet<(u32, SocketAddr)> = path.snat_bindings().into_iter().collect();
         assert_eq!(different.len(), FLOW_COUNT as usize, "{hook:?}: a SNAT port was allocated twice");
         let up = path.punted_frames();
-        // The eBPF program may create slightly fewer flows than its limit on half-open flows
-        // allows. The reason is that it passes a new flow to user space if the first SNAT ports
-        // that it tries are in use.
+        // The eBPF program may stay slightly below its limit on half-open flows. It tries only a
+        // few SNAT ports for each new flow. If those ports are in use, it passes the flow to user
+        // space.
         let made = u64::from(FLOW_COUNT) - up;
         assert!(made + 100 > MAX_HALF_OPEN as u64, "{hook:?}: the program created only {made} flows");
         path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);

@@ -1,7 +1,7 @@
-//! Differential tests of the eBPF program against the user-space engine. The same frames and
-//! forwarding plans go to an engine alone and to the program (through `BPF_PROG_TEST_RUN`), which
-//! passes (punts) the frames that it cannot handle to a second engine. Both sides must produce the
-//! same verdicts, bytes and counters.
+//! Differential tests of the eBPF program against the user-space engine: for the same frames and
+//! forwarding plans, both must produce the same verdicts, bytes and counters. One side is an engine
+//! alone. The other side is the program (run through `BPF_PROG_TEST_RUN`), which passes (punts)
+//! unsupported frames to a second engine.
 //!
 //! The tests need root. `KOMAINU_CASES=1000000` sets the number of cases per hook, and
 //! `KOMAINU_SEED` repeats a failed run.

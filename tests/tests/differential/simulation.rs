@@ -65,9 +65,9 @@ pub struct Simulation {
     initial_ebpf_counters: Tally,
     /// The maximum age of the eBPF program's cached clock readings, in nanoseconds.
     max_cached_clock_age_ns: u64,
-    /// Until this time, in nanoseconds, the active flow counts of the eBPF program and the
-    /// user-space engine may differ. Both estimate the count per time window, and their clock
-    /// readings fell into different windows.
+    /// Until this time, in nanoseconds, the eBPF program and the user-space engine may report
+    /// different active flow counts. Both estimate the count per time window. The counts can differ
+    /// after the two have read the clock in different windows.
     flow_counts_may_differ_until_ns: u64,
     /// The number of flow cache entries at the end of each scenario, summed over all scenarios.
     flow_cache_entry_total: usize,
@@ -427,8 +427,8 @@ impl Simulation {
         };
         match ran {
             Ok(ran) => ran,
-            // The kernel does not build a socket buffer from a frame that is too short for the IP
-            // header that its EtherType announces.
+            // The kernel refuses to build a socket buffer if the frame is too short for its IP
+            // header. The EtherType determines the required length.
             Err(e) if self.ebpf_hook == Hook::Tc && frame.len() < 14 + 40 && e.raw_os_error() == Some(22) => {
                 TestRunResult { action: u32::MAX, frame: frame.to_vec(), mean_duration_ns: 0 }
             }
@@ -694,8 +694,8 @@ impl Simulation {
             self.flow_cache_entry_total
         );
         // The eBPF program passes a new flow to user space when it cannot record the flow itself.
-        // This happens when the eBPF maps have to grow, when the flow table is nearly full of
-        // established flows, or when a closing flow did not get its preferred SNAT port.
+        // This has three causes: the eBPF maps have to grow, established flows nearly fill the flow
+        // table, or a closing flow did not get its preferred SNAT port.
         let (unwritten, written) = (count("up note"), count("leave request Nat, made"));
         assert!(
             unwritten * 4 <= written,
@@ -785,9 +785,9 @@ impl FlowContext {
     }
 }
 
-/// Returns whether the packet socket's filter hides this frame from the user-space engine in
-/// production too. It hides VLAN-tagged frames, and IPv6 multicast with extension headers, which
-/// the filter does not parse.
+/// Returns whether the packet socket's filter would hide this frame from the user-space engine in
+/// production too. The filter hides VLAN-tagged frames. It also hides IPv6 multicast with extension
+/// headers, because it does not parse those headers.
 fn is_hidden_by_socket_filter(frame: &[u8]) -> bool {
     let tagged = frame.get(12..14).is_some_and(|t| t == [0x81, 0x00] || t == [0x88, 0xa8]);
     let extended = frame.get(12..14).is_some_and(|t| t == [0x86, 0xdd])

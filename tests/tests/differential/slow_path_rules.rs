@@ -48,7 +48,8 @@ pub fn is_fragmented_for_tunnel(verdict: Verdict, sent: &[u8]) -> bool {
     match (sent[14] >> 4, sent[14 + 9]) {
         // The outer IPv6 packet has a fragment header.
         (6, _) => sent[14 + 6] == 44,
-        // The inner IPv4 packet has the flag "more fragments", in IPIP or else in GUE.
+        // Check the "more fragments" flag of the inner IPv4 packet. The first arm handles IPIP, and
+        // the second handles GUE.
         (_, 4) => sent[14 + 20 + 6] & 0x20 != 0,
         _ => sent[14 + 32 + 6] & 0x20 != 0,
     }
@@ -77,9 +78,9 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
         Punt::Ttl => facts.drop_reasons.contains(&Reason::TtlExceeded),
         Punt::TooBig => facts.drop_reasons.contains(&Reason::TooBig),
         Punt::Neighbour => facts.next_hop_unresolved,
-        // For a flow that is offloaded to eBPF, only one kind of packet may be passed to user
-        // space. It is a SYN that reuses the tuple of a closing flow, when the eBPF program cannot
-        // recreate that flow in place.
+        // An offloaded flow may reach user space in only one case: a SYN reuses the tuple of a
+        // closing flow. The eBPF program passes that SYN to user space if it cannot recreate the
+        // flow in place.
         Punt::Segment => {
             facts.is_tracked
                 && !lacks_tcp_control_flags(ip)
@@ -130,8 +131,8 @@ fn is_syn_or_datagram(ip: Option<&IpInfo>) -> bool {
     }
 }
 
-/// Returns whether the frame is an ARP or neighbour discovery message other than a simple request
-/// with a single reply.
+/// Returns whether the frame is an unusual ARP or neighbour discovery message. A usual message is a
+/// simple request that needs a single reply.
 fn is_unusual_arp_or_nd(facts: &SlowPathFrameContext<'_>) -> bool {
     match dissect(facts.frame).map(|d| d.network_layer) {
         // The request has a sender address that cannot be replied to.

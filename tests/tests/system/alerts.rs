@@ -26,8 +26,8 @@ pub const WEBHOOK_PORT: u16 = 8443;
 const SMTP_PORT: u16 = 2525;
 /// One day, for certificate lifetimes.
 pub const ONE_DAY: Duration = Duration::from_secs(86_400);
-/// How long to wait for an alert message. This exceeds the minimum interval between two messages
-/// plus all delays before a message is sent.
+/// How long to wait for an alert message. The timeout covers both the minimum interval between
+/// messages and all delays before a message is sent.
 const ALERT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts an HTTPS webhook on the client host. Returns a channel with the messages that it

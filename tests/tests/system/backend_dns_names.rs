@@ -94,8 +94,8 @@ fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve(
     resolve_to(&[second, first]);
     let again = bed.cluster.try_apply_config("lb2", &alone).unwrap().require_success("apply").unwrap();
     assert!(again.stdout.contains("nothing"), "{again:?}");
-    // Regression test: two backends shared a DNS name, and the new one took the existing backend's
-    // IP address because it was listed first.
+    // Regression test: a new backend shared a DNS name with an existing backend and was listed
+    // first. The new backend then took the existing backend's IP address.
     let both = document(&[("new", second), ("old", first)]);
     bed.cluster.try_apply_config("lb1", &both).unwrap().require_success("apply").unwrap();
     wait_for_backend_address(&bed, "new", second);

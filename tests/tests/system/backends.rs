@@ -191,8 +191,8 @@ fn drain_wait_returns_when_the_last_connection_closes() {
     });
 }
 
-/// Regression test: when the deadline closed connections, `backend drain --wait` exited with the
-/// same status as after a complete drain.
+/// Regression test: `backend drain --wait` exited with the status of a complete drain even when the
+/// drain deadline had closed connections.
 #[test]
 fn drain_exits_with_status_3_if_its_deadline_closes_connections() {
     let bed = start_web_with_lenient_checks();

@@ -200,9 +200,9 @@ fn mount_private_sbin(bed: &mut TestBed, node: &str) -> PathBuf {
     dir
 }
 
-/// Regression test: one certificate that HAProxy rejected kept it from loading any certificate, and
-/// made the check of every later configuration fail. Also, after a package upgrade the deleted
-/// HAProxy binary kept running.
+/// Regression test: if HAProxy rejected one certificate, it loaded no certificates at all. Every
+/// later configuration then failed its check. Also, the deleted HAProxy binary kept running after a
+/// package upgrade.
 #[test]
 fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_started() {
     let mut sbin = PathBuf::new();
@@ -331,8 +331,8 @@ fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works(
     bed.cluster.cli_expect_success("lb1", &["certificate", "remove", "z-renewed"]).unwrap();
     shown(http_service::CA_FILE);
 
-    // Regression test: an untrusted ECDSA wildcard certificate took precedence over the RSA
-    // certificate of a matching host.
+    // Regression test: an untrusted ECDSA wildcard certificate took precedence over an RSA
+    // certificate for the exact host name.
     run_openssl(
         &dir,
         "req -x509 -newkey rsa:2048 -nodes -days 9 -subj /CN=rsa -addext subjectAltName=DNS:rsa.example -keyout rsa.key -out rsa.crt",

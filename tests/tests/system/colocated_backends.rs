@@ -307,9 +307,9 @@ fn large_transfers_to_and_from_a_balancer_arrive_intact() {
     // An interface with an XDP program receives no super-frames (GSO packets), so traffic from the
     // network arrives as individual segments.
     let whole = if configured_data_path().as_deref() == Some("xdp") { from } else { from + to };
-    // Check by the frame count that GSO packets were not segmented. Segmentation would turn each
-    // transfer into 2900 frames plus their ACKs, and there are eight uploads and downloads per
-    // address family.
+    // Use the frame count to check that GSO packets were not segmented. Segmentation would turn
+    // each transfer into 2900 frames plus their ACKs. The test makes eight uploads and downloads
+    // per address family.
     assert!(
         from > 0 && to > 0 && whole < 100_000,
         "super-frames were segmented: {from} frames from the host, {to} to it"

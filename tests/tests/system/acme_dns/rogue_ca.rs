@@ -1,5 +1,5 @@
-//! Tests certificate orders against a mock ACME CA, which sends a challenge for a host name that is
-//! not in the order.
+//! Tests certificate orders against a mock ACME CA. This CA sends a challenge for a host name that
+//! the cluster did not order.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -7,7 +7,7 @@ use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology, Topolo
 use komainu_tests::bird::ROUTED_VIPS;
 use komainu_tests::{MachineUsage, TestBed};
 
-/// Returns the IPv4 and IPv6 addresses that end in `host` in the subnet of the second balancer.
+/// Returns the IPv4 and IPv6 addresses of host number `host` in the second balancer's subnet.
 fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
     [[10, 30, 0, host].into(), Ipv6Addr::new(0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()).into()]
 }

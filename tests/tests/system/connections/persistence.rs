@@ -55,7 +55,7 @@ fn add_client_networks(bed: &TestBed) {
     }
 }
 
-/// Returns the services with their first `backends` backends.
+/// Returns a cluster configuration in which each service has only its first `backends` backends.
 fn config_with_backend_count(lab: &Lab, backends: usize) -> ClusterConfigBuilder {
     let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for (mode, port, scheduler) in TEST_SERVICE_SPECS {
