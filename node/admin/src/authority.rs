@@ -101,7 +101,8 @@ impl CertificateAuthority {
             .map_err(|error| format!("{}: {error}", dir.display()))
     }
 
-    /// Loads a CA from its certificate and key, such as those that a joining node receives.
+    /// Loads a CA from its certificate and private key. For example, a joining node receives both
+    /// from the cluster.
     ///
     /// # Errors
     /// Fails if the key is invalid or another tool created the CA.
@@ -117,8 +118,8 @@ impl CertificateAuthority {
         Ok(CertificateAuthority { issuer: Issuer::new(ca_params(), own), certificate_and_key: pair })
     }
 
-    /// Issues a certificate for `name` with the default lifetime. `addresses` are the IP addresses
-    /// and host names for which it is valid.
+    /// Issues a certificate for `name` with the default lifetime. The certificate is valid for the
+    /// IP addresses and host names in `addresses`.
     ///
     /// # Errors
     /// Fails if an address is not valid in a certificate.

@@ -20,8 +20,8 @@ pub struct Caller {
     pub role: UserRole,
 }
 
-/// Returns the caller of a request. `node` is this node's name, which is recorded with a local
-/// user ID because that ID has no meaning on other machines.
+/// Returns the caller of a request. `node` is this node's name. It is recorded next to a local
+/// caller's Unix user ID, because that ID has no meaning on other machines.
 pub fn caller_from_request<T>(request: &Request<T>, node: &str) -> Caller {
     caller_from_extensions(request.extensions(), node)
 }

@@ -284,8 +284,8 @@ fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Opt
     let written = service.contains_key(table);
     let Some(mut section) = service.section(table) else { return (!written).then_some(None) };
     if is_tcp {
-        // In mode `tcp`, suggest only the keys of that mode for a misspelled key. The keys of mode
-        // `http` are still parsed, so that validation can tell the user what to use instead.
+        // In mode `tcp`, the suggestions for a misspelled key include only keys of that mode. The
+        // keys of mode `http` are still parsed, so that validation can name an alternative to them.
         section.restrict_typo_suggestions(&TCP_KEYS);
     }
     let http: Option<Http> = http_keys!(read { section => Http {} });
@@ -343,8 +343,8 @@ fn read_backend(mut section: TomlSection<'_>, vip: Option<IpAddr>, has_port_rang
         port: port?,
         admin: admin?
     } })?;
-    // If the backend has several addresses, its primary address is the one in the same family as
-    // the service's first VIP.
+    // A backend may have several addresses. The primary one has the same address family as the
+    // service's first VIP.
     let first = vip.and_then(|vip| backend.address_in_family_of(vip)).or(backend.addresses.first().copied());
     let address = first.filter(|_| backend.address.is_unspecified()).unwrap_or(backend.address);
     let dns_name = backend.dns_name.or(followed?);
@@ -385,8 +385,8 @@ fn read_port(section: &mut TomlSection<'_>, key: &'static str) -> Option<u16> {
     Some(port)
 }
 
-/// Serialises a configuration as TOML for users to save and edit. Administrative states of backends
-/// appear as comments, so applying the text later does not change them.
+/// Serialises a configuration as TOML for users to save and edit. The backends' administrative
+/// states appear only as comments. Applying the text later therefore leaves those states unchanged.
 pub fn to_editable_toml(document: &Document) -> String {
     let mut document = document.clone();
     let mut now = String::new();

@@ -13,9 +13,8 @@ use crate::pem::{self, PemBlock};
 pub use crate::pem::{CERTIFICATE_LABEL, PRIVATE_KEY_LABEL};
 use crate::reader::TomlSection;
 
-/// The maximum size of a file in bytes. The limit protects against a device or log file that is
-/// named by accident. TOML files have the lower limit
-/// [`MAX_TOML_LEN`](crate::limits::MAX_TOML_LEN).
+/// The maximum size of a file in bytes. The limit protects against reading a device or a log file
+/// by accident. TOML files have the lower limit [`MAX_TOML_LEN`](crate::limits::MAX_TOML_LEN).
 pub const MAX_TEXT_FILE_BYTES: u64 = 64 << 20;
 
 /// Reads a text file of at most [`MAX_TEXT_FILE_BYTES`] bytes.
@@ -60,8 +59,8 @@ impl FileError {
     }
 }
 
-/// Reads a PEM or DER file that must contain an item with the PEM label `kind`, and returns it as
-/// normalised PEM.
+/// Reads a PEM or DER file and returns it as normalised PEM. The file must contain an item with the
+/// PEM label `kind`.
 ///
 /// # Errors
 /// Fails if the file is unreadable or contains no such item.
@@ -102,9 +101,9 @@ pub fn parse_pem(bytes: &[u8], kind: &'static str, file: &impl Display) -> Resul
 
 /// The first byte of every DER certificate, key and key store.
 const DER_SEQUENCE_TAG: u8 = 0x30;
-/// The version number 3, with which the outer sequence of a PKCS #12 file starts (RFC 7292 §4).
+/// The version number 3. It is the first element of a PKCS #12 file's outer sequence (RFC 7292 §4).
 const PFX_VERSION: &[u8] = &[2, 1, 3];
-/// The `signedData` OID, with which the outer sequence of a PKCS #7 file starts (RFC 2315 §14).
+/// The `signedData` OID. It is the first element of a PKCS #7 file's outer sequence (RFC 2315 §14).
 const SIGNED_DATA_OID: &[u8] = &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, 2];
 
 /// Converts a DER certificate or key, as exported by Windows and by appliances, to a PEM block.

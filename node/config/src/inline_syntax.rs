@@ -1,5 +1,5 @@
-//! Explains syntax errors in arrays and inline tables (`{ key = value, … }`). After a missing
-//! bracket or comma, the TOML parser reports a later line than the one that needs fixing.
+//! Explains syntax errors in arrays and inline tables (`{ key = value, … }`). If a bracket or comma
+//! is missing, the TOML parser blames a later line instead of the faulty line.
 
 use crate::syntax::{self, SyntaxExplanation, strip_comment};
 
@@ -7,7 +7,7 @@ use crate::syntax::{self, SyntaxExplanation, strip_comment};
 /// recursion, which goes one level deeper for each `{`.
 const MAX_INLINE_TABLE_LEN: usize = 512;
 
-/// A missing comma or closing bracket, on an earlier line than the parser reported.
+/// A missing comma or closing bracket. The TOML parser reported this error on a later line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingDelimiter {
     /// The line number, starting at 1.
@@ -21,8 +21,8 @@ pub struct MissingDelimiter {
     pub causes_later_errors: bool,
 }
 
-/// Looks for a missing comma or closing bracket before line `at` (starting at 1), where the parser
-/// reported an error.
+/// Looks for a missing comma or closing bracket before line `at`. The parser reported an error on
+/// that line. Line numbers start at 1.
 pub fn find_missing_delimiter(text: &str, at: usize) -> Option<MissingDelimiter> {
     let lines: Vec<&str> = text.lines().take(at).map(|line| strip_comment(line).trim()).collect();
     let (here, before) = lines.split_last()?;

@@ -11,8 +11,9 @@ pub const MAX_API_REQUEST_BYTES: usize = 16 << 20;
 pub const MAX_TOML_LEN: usize = 8 << 20;
 /// The maximum number of values in a request. In TOML, keys count as values too.
 pub const MAX_TOML_KEYS_AND_VALUES: usize = 500_000;
-/// The maximum number of JSON objects or protobuf messages in a request, and of the tables in one
-/// TOML array. Each one can take about 1 KB of memory even if it is empty.
+/// The maximum number of JSON objects or protobuf messages in a request. The same limit applies to
+/// the tables in one TOML array. Even an empty object, message or table can take about 1 KB of
+/// memory.
 pub const MAX_PARSED_OBJECT_COUNT: usize = 32_768;
 /// The maximum number of errors that are reported for one file.
 pub const MAX_REPORTED_ERRORS_PER_FILE: usize = 100;

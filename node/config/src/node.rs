@@ -70,12 +70,13 @@ words! {
 }
 
 words! {
-    /// How the network of the VIPs finds the machine that has an IP address: by ARP or by routes.
+    /// The type of network that carries the VIPs. A switched network locates an IP address with
+    /// ARP, and a routed network uses its own routes.
     Fabric, "fabric" {
         /// Hosts locate each other with ARP and neighbour discovery.
         Switched = "switched",
-        /// The network delivers packets by its own routes. It answers ARP either for every address
-        /// or only for its router.
+        /// The network delivers packets according to its own routes. It answers ARP requests for
+        /// all addresses, or only for its router's address.
         Routed = "routed",
     }
 }
@@ -152,7 +153,8 @@ pub struct ServiceNetwork {
     pub data_path: LaneChoice,
     /// The gateway that must respond for this node to be eligible as an owner.
     pub gateway: Option<IpAddr>,
-    /// Whether the network finds the machine that has an IP address by ARP or by its own routes.
+    /// Whether the network is switched (it locates IP addresses with ARP) or routed (it uses its
+    /// own routes).
     pub fabric_type: Fabric,
     /// The maximum interval between two gratuitous ARP or neighbour advertisements for an address.
     pub gratuitous_arp_interval: Duration,
@@ -179,8 +181,8 @@ pub struct Peer {
     pub id: NodeId,
     /// The peer's address for gRPC and heartbeats.
     pub address: SocketAddr,
-    /// The peer's role, if `node.toml` specifies one. A machine that joins as this peer with a join
-    /// code gets this role.
+    /// The peer's role, if `node.toml` specifies one. If a machine uses a join code to become this
+    /// peer, it gets this role.
     pub role: Option<Role>,
 }
 

@@ -27,9 +27,9 @@ use crate::syntax;
 /// The maximum number of lines with a syntax error that get a detailed explanation. The number is
 /// limited because each explanation rescans the file from the start.
 const MAX_SYNTAX_ERROR_LINES: usize = 20;
-/// All syntax errors are reported for this many bytes at the start of a file. For the rest of the
-/// file only the first error is reported, because the TOML parser can produce an error for every
-/// byte.
+/// The size in bytes of the initial part of a file, within which all syntax errors are reported.
+/// After this part, only the first error is reported. The limit exists because the TOML parser can
+/// produce an error for every byte.
 const MAX_SYNTAX_SCAN_BYTES: usize = 64 << 10;
 
 /// A TOML file that is being read, with the errors found so far.
@@ -149,8 +149,8 @@ impl<'a> TomlSource<'a> {
         self.errors.borrow().len() >= MAX_REPORTED_ERRORS_PER_FILE
     }
 
-    /// Records the syntax errors, using our own explanation of a line if there is one and the
-    /// parser's message otherwise.
+    /// Records the syntax errors. Each error uses Komainu's own explanation of the line if one
+    /// exists. Otherwise, it uses the parser's message.
     fn record_syntax_errors(&self, errors: &[toml::de::Error]) {
         if errors.is_empty() {
             return;

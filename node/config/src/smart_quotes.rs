@@ -113,9 +113,9 @@ fn leading_toml_string_len(text: &str, quote: char) -> Result<usize, usize> {
     Err(bytes.len())
 }
 
-/// Returns the contents and the length of the string at the start of `text`, which has at least one
-/// typographic quote. Returns `None` if the string is unterminated or a backslash makes it
-/// ambiguous.
+/// Parses the string at the start of `text`, and returns its contents and length. At least one of
+/// the string's quotes is typographic. Returns `None` if the string is unterminated or a backslash
+/// makes it ambiguous.
 fn parse_smart_quoted_string(text: &str) -> Option<(&str, usize)> {
     let first = text.chars().next()?;
     let open = first.len_utf8();
@@ -129,8 +129,8 @@ fn parse_smart_quoted_string(text: &str) -> Option<(&str, usize)> {
     (!content.contains('\\')).then_some((content, open + end + close.len_utf8()))
 }
 
-/// Describes the first character outside strings and comments that resembles an ASCII character but
-/// is not one.
+/// Describes the first non-ASCII character that looks like an ASCII character. Strings and comments
+/// are skipped.
 pub fn describe_ascii_lookalike(line: &str) -> Option<String> {
     let mut quote = None;
     for c in line.chars() {

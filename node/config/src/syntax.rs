@@ -1,5 +1,5 @@
 //! Explains TOML syntax errors in terms of what the user probably meant. The parser only reports
-//! the token that it expected, while the usual cause is missing quotes.
+//! which token it expected. The real cause is usually missing quotes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -38,8 +38,9 @@ pub fn detect_non_toml_format(text: &str) -> Option<(&'static str, &'static str)
         .map(|(_, what, action)| (*what, *action))
 }
 
-/// Checks whether the error at line `at` is caused by a repeated table `[name]` that should be
-/// `[[name]]`. Returns the header's line number (starting at 1) and the name.
+/// Checks whether a repeated table header caused the error at line `at`. Such a header is written
+/// `[name]` but should be `[[name]]`. Returns the header's line number (starting at 1) and the
+/// name.
 pub fn find_repeated_table(text: &str, at: usize) -> Option<(usize, &str)> {
     let headers = text.lines().take(at).enumerate().filter_map(|(number, line)| {
         let line = strip_comment(line).trim();
@@ -49,8 +50,8 @@ pub fn find_repeated_table(text: &str, at: usize) -> Option<(usize, &str)> {
     });
     let headers: Vec<(usize, &str, bool)> = headers.collect();
     let (_, last, _) = *headers.last()?;
-    // Check the outermost table first, because repeating it also repeats its subtables: `service`
-    // before `service.health`.
+    // Check the outermost table first, such as `service` before `service.health`. If a table is
+    // repeated, its subtables are repeated too.
     let ends = last.match_indices('.').map(|(end, _)| end).chain([last.len()]).take(MAX_TABLE_DEPTH);
     ends.map(|end| &last[..end]).find_map(|name| {
         let is_parent = |other: &str| name.strip_prefix(other).is_some_and(|rest| rest.starts_with('.'));

@@ -41,7 +41,8 @@ pub(super) enum Action {
     SetUserRole { user: String, role: UserRole },
     /// Removes a user.
     RemoveUser { user: String },
-    /// Installs an uploaded certificate, which [`crate::uploads`] holds until then.
+    /// Installs an uploaded certificate. [`crate::uploads`] holds the certificate until it is
+    /// installed.
     InstallCertificate { certificate: String, upload_id: String },
     /// Orders a certificate with ACME. If `hosts` is empty, the hosts of the certificate's previous
     /// order are used.

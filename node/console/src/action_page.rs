@@ -35,8 +35,8 @@ const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 struct ActionPreviewPage {
     layout: PageLayout,
     effect: ActionEffect,
-    /// The form fields that requested the preview. The preview page submits them again to perform
-    /// the action.
+    /// The form fields from the preview request. The preview page submits them again to perform the
+    /// action.
     fields: Vec<(String, String)>,
     /// The version of the data that the preview is based on. See [`version_of_previewed_data`].
     revision: String,

@@ -14,8 +14,8 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The file names of the self-signed certificate and its key in `data_dir`. They are kept across
-/// restarts, so that a browser that trusts the certificate continues to do so.
+/// The file names of the self-signed certificate and its key in `data_dir`. The files are kept
+/// across restarts, so that browsers keep trusting the certificate.
 const SELF_SIGNED_FILES: (&str, &str) = ("console.crt", "console.key");
 
 /// Returns the TLS configuration with the certificate from the node file, or with a self-signed

@@ -26,7 +26,8 @@ use crate::form::{FormFields, FormFiles, PostedForm, split_words};
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, encode_query, format_time_to_minute};
 use crate::uploads::UPLOAD_LIFETIME;
 
-/// The placeholder for an uploaded file's name in commands that error messages suggest.
+/// Error messages may suggest a shell command. In such a command, this placeholder stands for the
+/// name of the uploaded file.
 const FILE_NAME_PLACEHOLDER: &str = "FILE";
 
 /// One row of the certificate table.
@@ -90,8 +91,8 @@ impl CertificateRow {
         }
     }
 
-    /// Creates a table row that also shows whether any service uses the certificate. The API
-    /// message must list those services.
+    /// Creates a table row for a certificate, and marks the certificate if no service uses it. The
+    /// API message must list the services that use the certificate.
     fn new_with_in_use_status(c: &wire::Certificate) -> CertificateRow {
         let row = CertificateRow::new(c);
         match row.class == "good" && row.services.is_empty() {
@@ -147,7 +148,7 @@ async fn render_page(
     }))
 }
 
-/// Receives an uploaded certificate and redirects to the preview of installing it.
+/// Receives an uploaded certificate and redirects to the installation preview.
 pub(super) async fn upload_certificate(
     State(site): State<Arc<ConsoleState>>,
     posted: PostedForm,

@@ -72,8 +72,9 @@ pub(super) async fn submit_check_test(
     Ok(page::render_html_response(&CheckTestPage { layout, service, backend, check, check_outcomes }))
 }
 
-/// Checks one backend of a service, or its first [`MAX_TESTED_BACKENDS`] backends, from this node.
-/// `edited` replaces the service's settings and backends, and must have been validated.
+/// Runs a service's health check from this node. It tests either one backend or the first
+/// [`MAX_TESTED_BACKENDS`] backends. `edited` replaces the service's settings and backends, and
+/// must have been validated.
 ///
 /// # Errors
 /// The user is a viewer, the service or backend does not exist, the DNS name of a backend cannot be
@@ -129,7 +130,8 @@ pub(super) async fn test_backends(
     Ok(outcomes)
 }
 
-/// Returns the name and the check target of each backend to test, at each VIP of the service.
+/// Returns the backends to test, each with its name and health check target. The list covers every
+/// VIP of the service.
 fn check_targets(
     state: &ClusterState,
     service: &str,
@@ -159,9 +161,9 @@ fn check_targets(
     targets
 }
 
-/// Completes an edited service for a health check test. The form contains neither the stored health
-/// check password nor the backends discovered through DNS, so both are copied from `applied`. New
-/// and changed backends are sorted first, because only [`MAX_TESTED_BACKENDS`] backends are tested.
+/// Completes an edited service for a health check test. The form lacks the stored health check
+/// password and the DNS-discovered backends, so both are copied from `applied`. New and changed
+/// backends come first, because only [`MAX_TESTED_BACKENDS`] backends are tested.
 fn complete_service_for_check_test(edited: &Service, applied: &ServiceState) -> Service {
     let mut service = edited.clone();
     if service.health.password.as_ref().is_some_and(Password::is_redacted) {

@@ -28,8 +28,8 @@ use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
 struct EditorPage {
     layout: PageLayout,
     text: String,
-    /// The configuration revision that the text in the editor is based on, or that the displayed
-    /// diff compares the text with.
+    /// The base configuration revision for the editor's text. If the page shows a diff, the text is
+    /// compared with this revision.
     base_revision: u64,
     too_long: bool,
     errors: Vec<String>,
@@ -44,7 +44,7 @@ struct ConcurrentChanges {
     from: u64,
     to: u64,
     entries: Vec<RevisionEntry>,
-    /// The diff of those changes, or `None` if the earlier revision is no longer stored.
+    /// The diff of the other users' changes, or `None` if the earlier revision is no longer stored.
     lines: Option<Vec<DiffLine>>,
 }
 
@@ -203,8 +203,8 @@ async fn render_review(
     Ok((status, page::render_html_response(&page)).into_response())
 }
 
-/// Returns whether the user added comments to the TOML text. It counts the `#` characters, and
-/// discounts the ones in configuration values and in the generated header of `exported`.
+/// Returns whether the user added comments to the TOML text. The function counts `#` characters. It
+/// ignores any `#` in a configuration value or in the generated header of `exported`.
 fn has_new_comments(text: &str, parsed: &ParsedDocument, exported: &str) -> bool {
     let count = |text: &str| text.matches('#').count();
     let generated = exported.lines().take_while(|line| line.starts_with('#')).count();

@@ -97,7 +97,8 @@ struct ReviewPage {
     /// The form's values, to be submitted again.
     values: Vec<(&'static str, String)>,
     diff: Vec<String>,
-    /// The main settings of a new service as labels and values. The diff does not list them.
+    /// The main settings of a new service, as pairs of label and value. The diff does not list
+    /// these settings.
     settings_summary: Vec<(&'static str, String)>,
     warnings: Vec<FieldError>,
     certificate: Vec<String>,
@@ -231,8 +232,8 @@ impl<'r> FormRequest<'r> {
         if base == self.config_revision {
             return Ok(());
         }
-        // The configuration revision from which the form was opened may no longer be in the
-        // history. Concurrent changes then cannot be merged, but the diff still shows every change.
+        // The form is based on an earlier configuration revision, which may no longer be stored. In
+        // that case, concurrent changes cannot be merged. The diff still shows every change.
         let base_document = self.console.editable_config(self.user, Some(base)).await.ok();
         let base_table =
             base_document.and_then(|(_, document)| self.edited_item.to_toml_table(&document).ok());
@@ -299,9 +300,9 @@ impl<'r> FormRequest<'r> {
         }
     }
 
-    /// Returns an error if the user has entered a witness as a VIP group's preferred node. If the
-    /// configuration already names that witness, it is accepted, so that it does not block other
-    /// changes.
+    /// Returns an error if the user has entered a witness as a VIP group's preferred node. A
+    /// witness that the configuration already names is accepted. Otherwise, the error would block
+    /// unrelated changes to the group.
     fn validate_preferred_node(&self, before: &toml::Table) -> Option<FieldError> {
         let prefer = self.field_values.get("prefer");
         let stored = before.get("prefer").and_then(toml::Value::as_str);

@@ -67,8 +67,8 @@ fn hash_to_phc_string(password: &[u8]) -> Result<String, String> {
     Ok(hash.to_string())
 }
 
-/// Validates a password hash from a backup. A hash with higher cost parameters than Komainu's own
-/// is rejected, because every login would pay that cost.
+/// Validates a password hash from a backup. The hash is rejected if its cost parameters are higher
+/// than Komainu's own. Every login would otherwise pay the higher cost.
 fn import_hash(text: String) -> Result<PasswordHash, String> {
     let own = Argon2::default();
     let params = Phc::new(&text).ok().filter(|_| text.starts_with("$argon2id$"));

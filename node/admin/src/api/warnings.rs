@@ -192,7 +192,7 @@ fn no_leader_warning(view: &ClusterView) -> Option<Warning> {
 
 fn warning_about_peer(view: &ClusterView, peer: &MemberView) -> Option<Warning> {
     let is_joining = view.state.joining.iter().any(|joining| joining.node.id == peer.node.id);
-    // Treat the peer as a member while there is no Raft leader, because this node may have missed
+    // Treat the peer as a member while there is no Raft leader. This node may not have learned yet
     // that the peer joined.
     let belongs = peer.raft_id.is_some() || view.leader.is_none() || is_joining;
     let has_same_name =
@@ -200,8 +200,8 @@ fn warning_about_peer(view: &ClusterView, peer: &MemberView) -> Option<Warning> 
     let node = member_name_or_id(peer);
     match (peer.alive, belongs) {
         (true, true) => None,
-        // The cluster cannot admit a node with a duplicate name. That node warns about the name
-        // itself, so no warning is needed here.
+        // The peer has the same name as another node, so the cluster cannot admit it. The peer
+        // reports the duplicate name itself, and no warning is needed here.
         (true, false) if view.members.iter().any(has_same_name) => None,
         (true, false) => Some(Warning::NodeNotMember { node, command: peer.node.join_command() }),
         (false, true) => Some(Warning::NodeUnreachable { node }),
@@ -211,7 +211,7 @@ fn warning_about_peer(view: &ClusterView, peer: &MemberView) -> Option<Warning> 
     }
 }
 
-/// Returns a warning for each owner whose groups no other balancer could take over.
+/// Returns a warning for each VIP group owner that has no usable standby.
 fn no_standby_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let owns =
         |member: &&MemberView| view.state.groups.iter().any(|group| group.owner == Some(member.node.id));
@@ -230,8 +230,8 @@ fn no_standby_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     })
 }
 
-/// Returns a warning for each balancer that is not ready to own a VIP group, provided that another
-/// balancer passes the group's readiness checks.
+/// Returns a warning for each balancer that is not ready to own a VIP group. The warning appears
+/// only if another balancer passes the group's readiness checks.
 fn not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let balancers = view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer);
     balancers.flat_map(move |member| {
@@ -246,8 +246,8 @@ fn not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     })
 }
 
-/// Returns the reason why a balancer cannot take over a VIP group. An unreachable gateway alone is
-/// no reason, because the balancer can still take over if no other node reaches a gateway.
+/// Returns the reason why a balancer cannot take over a VIP group. An unreachable gateway alone
+/// does not count as a reason. The balancer can still take over if no other node reaches a gateway.
 fn no_standby_reason(balancer: &MemberView) -> Option<String> {
     if !balancer.alive {
         return Some(format!("node {} is unreachable", member_name_or_id(balancer)));
@@ -256,8 +256,8 @@ fn no_standby_reason(balancer: &MemberView) -> Option<String> {
     Some(format!("node {} is ineligible: {}", member_name_or_id(balancer), health.ineligible_reason))
 }
 
-/// Returns a warning for each alert receiver to which the latest delivery failed. These warnings
-/// trigger no alert, because its delivery would fail too.
+/// Returns a warning for each alert receiver whose latest delivery failed. These warnings trigger
+/// no alert, because that alert could not be delivered either.
 fn failing_receiver_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let failing = view.state.receivers().iter().filter(|receiver| !receiver.trouble.is_empty());
     failing.map(|receiver| Warning::AlertReceiverFailing {

@@ -173,8 +173,9 @@ pub fn check_passphrase(passphrase: &str) -> Result<(), String> {
     ))
 }
 
-/// Reads the node file and the files that it refers to. If the admin CA's key is in the directory
-/// of `client_ca_file`, all certificates and keys in that directory are included.
+/// Reads `node.toml` and the files that it refers to. The directory of `client_ca_file` may hold
+/// the admin CA's private key. In that case, all certificates and keys in the directory are
+/// included too.
 ///
 /// # Errors
 /// Fails if a file cannot be read, or if there are too many files.

@@ -74,8 +74,8 @@ pub struct SavedAccount {
     pub directory: String,
     /// The contact addresses, as `mailto:` URLs.
     pub contacts: Vec<String>,
-    /// The CA certificates in PEM format that verify the ACME server. If empty, the system's CAs
-    /// are used.
+    /// The CA certificates for verifying the ACME server, in PEM format. If this is empty, the
+    /// system's CAs are used.
     pub roots: String,
     /// The account's URL and private key as JSON.
     pub credentials: String,

@@ -107,7 +107,8 @@ impl fmt::Display for ConfigChange {
     }
 }
 
-/// Returns the differences between two configurations, with the changes of one object adjacent.
+/// Returns the differences between two configurations. The changes to each group, service or
+/// backend are listed together.
 ///
 /// Administrative states are ignored, because revisions do not record them. The result never
 /// contains a password or a password hash.
@@ -152,8 +153,8 @@ pub fn summarize(changes: &[ConfigChange]) -> String {
     if by_object.len() > parts.len() {
         parts.push(format!("and {} more", by_object.len() - parts.len()));
     }
-    // The diff can be empty, for example if only a password changed and the user's role hides
-    // passwords.
+    // The diff can be empty. For example, only a password may have changed, and the user's role may
+    // not be allowed to see passwords.
     if parts.is_empty() { "no visible change".to_owned() } else { parts.join("; ") }
 }
 
@@ -196,8 +197,8 @@ impl ChangeList {
 
     fn compare_groups(&mut self, object: &ConfigObject, old: &Group, new: &Group) {
         // Compare a VIP group's tracked checks separately from its other settings. This closure
-        // returns the group's TOML table, with only the check names in `track`, and the table of
-        // each check by name.
+        // returns the group's TOML table and a map from check names to check tables. In the group's
+        // table, `track` holds only the check names.
         let split = |group: &Group| {
             let mut table = group_table(group);
             let names: Vec<String> = group.track.iter().map(TrackedCheck::effective_name).collect();
@@ -262,8 +263,8 @@ impl ChangeList {
             let key = format!("{prefix}{key}");
             let (from, mut to) = (display_value(&key, before), display_value(&key, after));
             if from == to {
-                // The difference is in a password or its hash, or in the truncated part of a long
-                // value.
+                // The values differ but are displayed identically. The difference is in a password,
+                // a password hash, or the truncated part of a long value.
                 to.push_str(" (changed)");
             }
             self.0.push(ConfigChange {

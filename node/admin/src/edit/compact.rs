@@ -22,13 +22,14 @@ pub fn to_compact_toml(document: &Document) -> String {
     omit_defaults(document, document::to_editable_toml(document))
 }
 
-/// Like [`to_compact_toml`], but writes the administrative states of backends as keys.
+/// Works like [`to_compact_toml`], but also writes each backend's administrative state as a TOML
+/// key.
 pub fn to_compact_toml_with_admin_states(document: &Document) -> String {
     omit_defaults(document, document::to_toml(document))
 }
 
-/// Removes the keys that have default values from `full`, which is the complete TOML export of
-/// `document`. The comments at the top are kept.
+/// Shortens `full`, the complete TOML export of `document`. Keys with default values are removed,
+/// and the comments at the top are kept.
 fn omit_defaults(document: &Document, full: String) -> String {
     if document.groups.is_empty() && document.services.is_empty() {
         return full;

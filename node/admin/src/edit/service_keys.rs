@@ -20,8 +20,9 @@ pub enum KeyEdit {
     Set {
         /// The key.
         key: String,
-        /// The value. Strings need no quotes. A list is either a TOML array, or items that are
-        /// separated by commas and contain no spaces. Any other text is a list with one item.
+        /// The value. Strings need no quotes. A list is written as a TOML array or as
+        /// comma-separated items, which must not contain spaces. For a key that expects a list, any
+        /// other text counts as one item.
         value: String,
     },
     /// Resets a key, or the whole table `health`, `http` or `tcp`, to its default.
@@ -130,7 +131,7 @@ pub fn service_key_names() -> Vec<String> {
     service_key_types().into_iter().map(|(key, _)| key).collect()
 }
 
-/// Returns a copy of `document` in which the edits are made to the service `name`.
+/// Applies the edits to the service `name` in a copy of `document`, and returns the copy.
 ///
 /// The copy contains no administrative states, so applying it does not undo a concurrent drain. The
 /// exception is a renamed service, whose backends might otherwise lose their states.

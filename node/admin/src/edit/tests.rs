@@ -233,7 +233,8 @@ fn changes_hide_the_password_of_a_health_check() {
 fn only_a_witness_is_rejected_as_the_preferred_node() {
     let members = [("lb1", Role::Balancer), ("lb2", Role::Balancer), ("wit", Role::Witness)];
     assert_eq!(check_preferred_node("lb2", &members), Ok(()));
-    // The node may join later, so the cluster only warns about an unknown name.
+    // An unknown name is accepted, because that node may join later. The cluster only warns about
+    // it.
     assert_eq!(check_preferred_node("lb3", &members), Ok(()));
     assert_eq!(
         check_preferred_node("wit", &members).unwrap_err(),

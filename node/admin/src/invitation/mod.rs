@@ -31,8 +31,8 @@ use crate::authority::CertificateAuthority;
 
 /// The lifetime of a join code.
 pub const JOIN_CODE_LIFETIME: Duration = Duration::from_secs(30 * 60);
-/// The maximum number of join codes that are valid at the same time: twice the maximum cluster
-/// size. At the limit, a new code replaces the oldest one.
+/// The maximum number of valid join codes at any time. This is twice the maximum cluster size. At
+/// the limit, a new code replaces the oldest one.
 const MAX_JOIN_CODES: usize = 32;
 /// The associated data for the encryption of the join request and its response.
 pub const ASSOCIATED_DATA: &[u8] = b"invitation";
@@ -65,8 +65,8 @@ pub struct CreatedJoinCode {
     pub code: String,
     /// The address of the machine that may join. It is empty if the machine chooses its address.
     pub joining_node_address: String,
-    /// The name of the unreachable cluster member that a new machine can replace with this join
-    /// code. It is empty if the code is for a node that is not a member yet.
+    /// The name of an unreachable cluster member. A new machine can use this join code to replace
+    /// that member. The name is empty if the code is for a node that is not a member yet.
     pub replaced_member: String,
     /// The role of the joining node: balancer or witness.
     pub role: Role,
@@ -108,7 +108,8 @@ impl Invitations {
         if let Some(member) = member.filter(|m| m.alive) {
             return Err(format!("node {} ({}) is already a running member", id.0, member.node.name));
         }
-        // A node that is waiting to join keeps the role that `node join` gave it.
+        // If the node is already waiting to join, keep the role that `komainu node join` assigned
+        // to it.
         let (role, address) = match (find_joining_node(&view, id), member) {
             (Some(node), _) => (node.role, Some(node.address)),
             (None, Some(member)) => (role, Some(member.node.address)),
@@ -163,8 +164,8 @@ impl Invitations {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the node identity for the joining machine. If the machine replaces a failed node,
-    /// the cluster has committed the replacement when this function returns.
+    /// Returns the node identity for the joining machine. The machine may be replacing a failed
+    /// node. In that case, the cluster commits the replacement before this function returns.
     async fn admit_node(
         &self,
         live: &PendingInvitation,

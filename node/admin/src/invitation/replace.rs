@@ -25,8 +25,8 @@ pub(super) struct Replacement {
     pub(super) new_node: NodeIdentity,
 }
 
-/// Returns this node's view, after waiting up to [`CLUSTER_VIEW_UPDATE_TIMEOUT`] for a leader. If the failed node
-/// was the leader, an election is in progress.
+/// Waits up to [`CLUSTER_VIEW_UPDATE_TIMEOUT`] for a Raft leader, then returns this node's view of
+/// the cluster. If the failed node was the leader, an election is in progress.
 pub(super) async fn wait_for_view_with_leader(cluster: &ClusterHandle) -> ClusterView {
     let until = Instant::now() + CLUSTER_VIEW_UPDATE_TIMEOUT;
     loop {
@@ -121,9 +121,8 @@ pub(super) async fn allow_join(cluster: &ClusterHandle, node: NodeIdentity, who:
             .chain(view.state.members.iter().map(|m| &m.node))
             .any(|n| *n == node)
     };
-    // `join` returns only when the new node connects, and that node connects only after its setup
-    // has finished. Wait for the join request to be replicated instead of waiting for `join` to
-    // return.
+    // `join` does not return until the new node connects. However, that node connects only after
+    // its setup has finished. Therefore, wait only until the join request is replicated.
     let (cluster_handle, wanted, who) = (cluster.clone(), node.clone(), who.to_owned());
     let mut join = tokio::spawn(async move { cluster_handle.join(wanted, &who).await });
     let seen = tokio::time::timeout(CLUSTER_VIEW_UPDATE_TIMEOUT, view.wait_for(|view| known(view)));

@@ -15,8 +15,8 @@ pub enum ExpositionFormat {
 impl ExpositionFormat {
     /// Returns the format that best matches the request's `Accept` headers (RFC 9110 §12.5.1).
     pub fn from_accept<'a>(accept: impl IntoIterator<Item = &'a str>) -> ExpositionFormat {
-        // The highest quality value of each format, in thousandths. Wildcards count for the
-        // Prometheus text format.
+        // Track the highest `Accept` quality value (`q`) of each format, in thousandths. A wildcard
+        // media type matches only the Prometheus text format.
         let (mut plain, mut open) = (0, 0);
         for range in accept.into_iter().flat_map(|value| value.split(',')) {
             let mut parts = range.split(';').map(str::trim);

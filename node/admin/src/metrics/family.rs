@@ -56,8 +56,8 @@ impl MetricDefinition {
 #[derive(Debug)]
 pub(super) struct MetricFamily {
     pub(super) definition: MetricDefinition,
-    /// The samples as pairs of label values and a number. The label values are in the order of the
-    /// definition, and no two samples have the same ones.
+    /// The samples. Each one consists of label values and a number. The label values follow the
+    /// label order of the metric definition, and each combination occurs only once.
     pub(super) samples: Vec<(Vec<String>, f64)>,
 }
 

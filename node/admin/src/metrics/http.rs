@@ -70,7 +70,8 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let named = http.filter_map(|of| {
         let service = s.cluster_view.state.service(ServiceId(of.service_id))?;
         let backend = match of.backend_id {
-            // Responses that the proxy generated use `-`, which stands for no backend.
+            // The proxy generates some responses itself. They are counted under the backend label
+            // `-`, which means "no backend".
             PROXY_PSEUDO_BACKEND_ID => "-".to_owned(),
             id => service.configured_backends().find(|b| b.id == BackendId(id))?.config.name.clone(),
         };

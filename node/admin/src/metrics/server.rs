@@ -28,9 +28,10 @@ pub(super) struct Limits {
 }
 
 impl Default for Limits {
-    /// 32 connections are enough for several monitoring systems, the health checks of another load
-    /// balancer, and as many stalled clients. 5 s is ample for a few hundred bytes of headers, and
-    /// 30 s is longer than scrapers wait for a response.
+    /// The limit of 32 connections fits several monitoring systems and another load balancer's
+    /// health checks, plus the same number of stalled clients. The header timeout of 5 s is ample
+    /// for a few hundred bytes. The connection lifetime of 30 s is longer than scrapers wait for a
+    /// response.
     fn default() -> Self {
         Limits {
             max_connections: 32,

@@ -19,7 +19,8 @@ pub struct MetricsSnapshot {
     pub cluster_view: ClusterView,
     /// The warnings about the cluster and about this node.
     pub warnings: Vec<komainu_proto::admin::Warning>,
-    /// The warnings of the other nodes about themselves, which count towards the overall health.
+    /// The warnings that the other nodes report about themselves. These warnings count towards the
+    /// overall health.
     pub peer_warnings: Vec<komainu_proto::admin::Warning>,
     /// The state of the data path, or `None` on a witness.
     pub data_path: Option<DataPathSnapshot>,

@@ -11,8 +11,8 @@ use super::line::{self, HistoryLine};
 
 /// The number of days for which the history is kept.
 pub const RETENTION_DAYS: u64 = 14;
-/// The maximum size of one day's file. 2000 busy services use almost half of it, and a backend that
-/// flaps every second uses a third.
+/// The maximum size of one day's history file. The traffic records of 2000 busy services fill
+/// almost half of this limit. A backend that flaps every second fills a third.
 pub(super) const MAX_DAILY_FILE_BYTES: u64 = 48 << 20;
 /// The maximum size of all files together. The oldest files are deleted first. The limit is small
 /// compared with the free space that the Raft store needs.
@@ -33,8 +33,8 @@ impl DailyFiles {
         &self.0
     }
 
-    /// Appends each line to the file of its day. Skips lines that are older than the retention
-    /// period, or that a wrong clock dated in the future.
+    /// Appends each line to the history file for that line's day. Lines older than the retention
+    /// period are skipped. So are lines with a future date, which a wrong clock can produce.
     ///
     /// # Errors
     /// Fails if the disk is full or the write is rejected.
@@ -57,8 +57,8 @@ impl DailyFiles {
         if len + text.len() as u64 > MAX_DAILY_FILE_BYTES {
             return Ok(());
         }
-        // Each batch is one write that starts on a new line, so a line that a power failure cut
-        // short cannot corrupt the next one.
+        // Write each batch at once, and start it on a new line. If a power failure truncated the
+        // previous line, the new batch is then still readable.
         let begin = if len == 0 { "" } else { "\n" };
         file.write_all(format!("{begin}{}", text.trim_end_matches('\n')).as_bytes())
     }
@@ -97,9 +97,9 @@ impl DailyFiles {
         }
     }
 
-    /// Reads the history lines from `since_ms` to `until_ms`, in the order in which they were
-    /// written. The daily files are read one at a time, and reading stops after a file if the text
-    /// exceeds `max_bytes`. Returns the text and the time up to which it is complete.
+    /// Reads the history lines from `since_ms` to `until_ms` in their written order, one daily file
+    /// at a time. If the text exceeds `max_bytes`, no further file is read. Returns the text and
+    /// the end time of the period that it covers completely.
     pub(super) fn read(&self, since_ms: u64, until_ms: u64, max_bytes: usize, now_ms: u64) -> (String, u64) {
         let mut found = String::new();
         let requested = since_ms / DAY_MS..=until_ms / DAY_MS;

@@ -83,7 +83,7 @@ impl HistoryStore {
     }
 
     /// Queues lines for writing, without waiting for the disk. Returns `false` if the queue is
-    /// full, in which case the lines are lost unless the caller adds them again.
+    /// full. The caller must then queue the lines again, or they are lost.
     pub(crate) fn queue_lines_for_writing(&self, lines: Vec<HistoryLine>) -> bool {
         let mut recent = lock_recent_history(&self.recent_history);
         match self.request_sender.try_send(HistoryThreadRequest::Add(lines.clone())) {

@@ -24,8 +24,8 @@ pub enum HistoryLine {
     Event(Event),
     /// The counters of one five-minute period.
     Slot(TimeSlot),
-    /// An outage, in which clients were not served. If a later line has an outage with the same
-    /// start time, that line extends this outage.
+    /// An outage, during which clients were not served. A later history line can extend the outage
+    /// by repeating its start time.
     Outage(Outage),
 }
 
@@ -34,8 +34,8 @@ pub enum HistoryLine {
 pub struct TimeSlot {
     /// The start of the time slot in Unix milliseconds, a multiple of [`TIME_SLOT_DURATION_MS`].
     pub at_ms: u64,
-    /// How many milliseconds of this five-minute time slot are covered by this node's samples of
-    /// the traffic counters.
+    /// The time during which this node sampled the traffic counters, in milliseconds. It refers to
+    /// this five-minute time slot only.
     #[serde(rename = "seen_ms")]
     pub sampled_ms: u64,
     /// The owner of each VIP group at the end of the time slot.
@@ -79,8 +79,8 @@ impl From<TrafficTotals> for ServiceTraffic {
 }
 
 impl TimeSlot {
-    /// Adds the totals that the same node recorded later in the same time slot, for example after a
-    /// restart.
+    /// Merges a later record of the same time slot into this record. Both come from the same node,
+    /// for example from before and after a restart.
     pub fn merge(&mut self, other: TimeSlot) {
         self.sampled_ms += other.sampled_ms;
         self.owners = other.owners;
@@ -116,8 +116,8 @@ pub fn parse_lines(text: &str) -> impl Iterator<Item = HistoryLine> + '_ {
     text.lines().filter_map(|line| serde_json::from_str(line).ok())
 }
 
-/// Parses a history file. Returns all events, but only the traffic records that start within the
-/// time range `slots`. The counters of a traffic record can be large, so they are parsed only if
+/// Parses a history file and returns all its events. A traffic record is returned only if it starts
+/// within the time range `slots`. Its counters can be large, so they are parsed only if
 /// `with_counts` is set.
 pub fn parse_lines_filtered(text: &str, slots: &Range<u64>, with_counts: bool) -> Vec<HistoryLine> {
     let mut lines = Vec::new();
@@ -161,7 +161,8 @@ pub fn event_to_wire(event: &Event) -> wire::Event {
     }
 }
 
-/// Returns the change of a backend's or a proxy's health state that an event describes.
+/// Returns the health state change that an event describes. The change applies to a backend or a
+/// proxy.
 pub fn health_change(event: &Event) -> Option<HealthChange<'_>> {
     let (previous, is_down, reason) = match &event.data {
         EventData::BackendDown { previous, reason } => (*previous, true, reason.as_str()),

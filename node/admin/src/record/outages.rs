@@ -30,8 +30,8 @@ pub struct Outage {
     pub subject: String,
     /// The summary of the warning.
     pub summary: String,
-    /// This node's Raft log index when the outage began. It is set only for outages in which a VIP
-    /// group lost its owner while this node had no Raft leader.
+    /// This node's Raft log index at the start of the outage. It is set for only one kind of
+    /// outage: a VIP group lost its owner while this node had no Raft leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_lost_at: Option<u64>,
 }
@@ -57,9 +57,9 @@ impl Outage {
         }
     }
 
-    /// Sets the end of the outage to the time at which another node took over the VIP group. This
-    /// correction is needed because a node that was cut off from the majority learns of the
-    /// takeover only later.
+    /// Ends the outage at the moment when another node took over the VIP group. A node that was cut
+    /// off from the majority learns of the takeover late. Its recorded end time therefore needs
+    /// this correction.
     fn set_end_to_takeover_time(&mut self, events: &[&Event]) {
         let Some(index) = self.leader_lost_at else { return };
         let assignments = events.iter().filter(|event| {
@@ -113,8 +113,8 @@ pub fn merge_observations(mut observed: Vec<Outage>, events: &[&Event]) -> Vec<O
     observed
 }
 
-/// Returns the periods in which a service was unreachable, as start and end. `outages` is sorted by
-/// start time. The periods do not overlap.
+/// Returns the start and end of each period in which a service was unreachable. The periods do not
+/// overlap. `outages` must be sorted by start time.
 pub(super) fn unreachable_periods(outages: &[Outage], service: &Service) -> Vec<(u64, u64)> {
     // A service that returns errors is reachable, and its errors are counted separately.
     let relevant =
@@ -165,8 +165,8 @@ fn split_ownership_at_outage(period: Ownership, outage: &Outage) -> Vec<Ownershi
     parts.map(to_period).collect()
 }
 
-/// Inserts an event for each lease that expired without a quorum into `events`, which is sorted by
-/// log index.
+/// Adds an event to `events` for each lease that expired without a quorum. `events` is sorted by
+/// Raft log index.
 pub fn insert_lease_expiry_events(events: &mut Vec<Event>, outages: &[Outage]) {
     for outage in outages {
         let Some(index) = outage.leader_lost_at else { continue };

@@ -33,7 +33,7 @@ pub(super) struct RecentHistory {
     traffic_last_hour: Option<Arc<HashMap<String, TrafficTotals>>>,
     /// The recorded periods in which clients were not served, from all days of the history.
     pub(super) client_outages: VecDeque<Outage>,
-    /// The outages for clients that are still in progress.
+    /// The ongoing outages, during which clients are not served.
     pub(super) ongoing_outages: Vec<Outage>,
 }
 

@@ -37,18 +37,20 @@ pub struct ReportBuilder {
     observed_outages: Vec<Outage>,
     /// The start times of the time slots that are already included in the totals.
     time_slots_already_in_totals: BTreeSet<u64>,
-    /// The five-minute time slots for which a node sampled the traffic counters less than half of
-    /// the time. They are used only if no other node has more complete data.
+    /// The five-minute time slots with incomplete data: a node sampled the traffic counters for
+    /// less than half of the slot. Such a slot is used only if no other node has more complete
+    /// data.
     undersampled_time_slots: BTreeMap<u64, TimeSlot>,
-    /// The partial five-minute traffic records from the node whose history is being read. A daemon
-    /// restart splits a record into parts, which are merged here.
+    /// Partial five-minute traffic records. They all come from the node history that is currently
+    /// being read. A daemon restart splits a record into parts, and the parts are merged here.
     current_node_partial_time_slots: BTreeMap<u64, TimeSlot>,
     unreachable_ms_by_node: BTreeMap<String, u64>,
     no_backend_drops: u64,
     traffic_by_service: BTreeMap<String, TrafficTotals>,
     traffic_by_time_slot: BTreeMap<u64, TrafficTotals>,
     /// The owner of each VIP group at the start of the report period. The owners come from the last
-    /// five-minute record before `since_ms`, and the number is that record's start time.
+    /// five-minute traffic record before `since_ms`. The first tuple element is that record's start
+    /// time.
     initial_owners: (u64, BTreeMap<String, String>),
 }
 
@@ -241,9 +243,9 @@ impl ReportBuilder {
         }
     }
 
-    /// Increases each service's unreachable time to at least the total duration of its recorded
-    /// outages. The sampled probe results alone miss short outages, and all outages during which
-    /// the service was not probed.
+    /// Raises each service's unreachable time to at least the total duration of its recorded
+    /// outages. The sampled probe results are not enough, because they miss short outages. They
+    /// also miss any outage that occurs while the service is not probed.
     fn add_unreachable_time(&mut self, state: &State, client_outages: &[Outage]) {
         for service in &state.services {
             let name = &service.config.name;
@@ -285,8 +287,8 @@ impl ReportBuilder {
     }
 
     fn backend_outages(&self, state: &State) -> Vec<ServerOutage> {
-        // A backend that is down now and has no health event has been down since its last state
-        // change.
+        // A backend may be down now without having a health event in the history. Its outage then
+        // began at its last state change.
         let names: Vec<(String, u64, &str)> = state
             .services
             .iter()
@@ -298,9 +300,9 @@ impl ReportBuilder {
         for event in &self.events {
             let Some(health_change) = line::health_change(event) else { continue };
             let outages = known.entry(&event.subject).or_insert_with(|| BackendOutages {
-                // If the first recorded event shows that a backend was already down, its outage
-                // began before the report period. Proxies are excluded, because their first start
-                // does not end an outage.
+                // If a backend was already down at its first recorded event, its outage began
+                // before the report period. This rule does not apply to proxies, because a proxy's
+                // first start does not end an outage.
                 start_and_end_times: match health_change.was_down && event.subject.contains('/') {
                     true => vec![(self.period_start_ms, None)],
                     false => Vec::new(),
@@ -412,8 +414,9 @@ impl ReportBuilder {
     }
 }
 
-/// Returns when a backend was removed from the configuration after `from_ms`, because removal
-/// produces no health event. `server` is the backend's name as an event subject.
+/// Returns the time at which a backend was removed from the configuration, searching from `from_ms`
+/// onwards. This lookup is needed because a removal produces no health event. `server` names the
+/// backend in the format of an event's `subject`.
 ///
 /// If the revision that removed the backend is no longer stored, the oldest stored revision is used
 /// instead.
@@ -428,8 +431,8 @@ fn backend_removed_at(state: &State, server: &str, from_ms: u64) -> Option<u64> 
     time_of_removal_from_config(state, from_ms, has)
 }
 
-/// Returns the earliest time, at or after `from_ms`, at which the predicate `has` was false for the
-/// active configuration.
+/// Searches the configuration history from `from_ms` onwards. Returns the first time at which the
+/// active configuration did not satisfy the predicate `has`.
 fn time_of_removal_from_config(state: &State, from_ms: u64, has: impl Fn(&Document) -> bool) -> Option<u64> {
     let earlier = state.history.iter().filter(|revision| revision.wall_ms <= from_ms).count();
     let mut from_then_on = state.history.iter().skip(earlier.saturating_sub(1));

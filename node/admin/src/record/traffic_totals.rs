@@ -13,9 +13,9 @@ use super::line::{TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum size in bytes of a VIP probe's TCP handshake, in both directions together.
 const MAX_VIP_PROBE_BYTES: u64 = 400;
-/// The balancers' own probe connections to a VIP are subtracted from the traffic totals. If the
-/// VIP's owner has not counted some probes yet, at most this many are subtracted from the next
-/// sample instead.
+/// The maximum number of VIP probes that are carried over to the next traffic sample. The
+/// balancers' own probe connections are subtracted from the traffic totals. If the VIP's owner has
+/// not counted a probe yet, that probe is subtracted from the next sample instead.
 const MAX_PENDING_PROBE_SUBTRACTIONS: u64 = 3;
 
 /// The counters of one backend: new connections, bytes and 5xx responses.

@@ -60,8 +60,9 @@ fn unknown_key_in_the_tcp_table_lists_only_keys_of_mode_tcp() {
     assert_eq!(error.mistakes[0].suggested_fix, format!("valid keys are: {}", TCP_KEYS.join(", ")));
 }
 
-/// A test case: the text to replace, its replacement, and the expected line, field, value, part of
-/// the reason and part of the suggested fix.
+/// A test case. The first two elements are the text to replace and its replacement. The others
+/// describe the expected error: line, field, value, part of the reason, and part of the suggested
+/// fix.
 type ErrorCase = (&'static str, &'static str, usize, &'static str, &'static str, &'static str, &'static str);
 
 const ERROR_CASES: &[ErrorCase] = &[

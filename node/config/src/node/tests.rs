@@ -71,8 +71,9 @@ fn witness_node_file_needs_only_three_keys() {
     assert_eq!(config.data_dir, Path::new("/var/lib/komainu"));
 }
 
-/// A test case: the text to replace in the valid file, its replacement, and the expected line,
-/// field, value, part of the reason and part of the suggested fix.
+/// A test case. The first two elements are a text in the valid file and its replacement. The others
+/// describe the expected error: line, field, value, part of the reason, and part of the suggested
+/// fix.
 type ErrorCase = (&'static str, &'static str, usize, &'static str, &'static str, &'static str, &'static str);
 
 const ERROR_CASES: &[ErrorCase] = &[

@@ -90,8 +90,9 @@ impl PlannedCertificateOrder {
         lines
     }
 
-    /// Returns the configuration with TLS turned off for the order's service. The cluster rejects
-    /// TLS while it has no certificate, so the dry run before the first order uses this variant.
+    /// Returns a copy of the configuration with TLS turned off for the service that ordered the
+    /// certificate. The cluster rejects TLS settings until it has a certificate. The dry run before
+    /// the first order therefore uses this copy.
     pub(super) fn config_with_service_tls_disabled(&self, document: &Document) -> Document {
         let mut document = document.clone();
         let service = document.services.iter_mut().find(|service| service.name == self.order_request.name);

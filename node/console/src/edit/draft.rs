@@ -76,8 +76,9 @@ impl EditedItem {
                 let service = &document.services[index];
                 let mut table = value::service_table(service);
                 table.insert("vip".to_owned(), service.vip.to_string().into());
-                // Remove `group`, and remove `scheduler` if it is the default. Both then follow
-                // automatically if the user changes the service's VIP or mode.
+                // Remove the key `group`. Also remove `scheduler` if it has the default value. Both
+                // settings then adapt automatically when the user changes the service's VIP or
+                // mode.
                 table.remove("group");
                 if service.scheduler == Scheduler::usual(service.mode) {
                     table.remove("scheduler");
@@ -113,9 +114,9 @@ impl EditedItem {
         self.kind.fields().iter().filter(|field| field.is_key)
     }
 
-    /// Performs a three-way merge of a submitted form with other users' changes from `base` to
-    /// `current`. If both sides changed a field, the submitted value wins. Returns the labels of
-    /// these conflicting fields. The backend list is merged line by line.
+    /// Performs a three-way merge of a submitted form with other users' changes, which turned
+    /// `base` into `current`. If both sides changed a field, the submitted value wins and the
+    /// field's label is returned as a conflict. The backend list is merged line by line.
     pub(super) fn merge_concurrent_changes(
         &self,
         submitted: &mut FormFields,
@@ -239,8 +240,8 @@ impl EditedItem {
         for field in self.form_fields_with_config_keys() {
             let (name, text) = (field.name.as_str(), submitted.get_untrimmed(&field.name));
             if !field.visible_when.is_met(submitted) {
-                // The submitted settings hide this form field. Remove its configuration key only if
-                // the field was visible before this edit.
+                // With the submitted values, this form field is hidden. Remove its configuration
+                // key only if the field was visible before this edit.
                 if field.visible_when.is_met(&shown) {
                     value::set_at_dotted_path(&mut table, name, None);
                 }
@@ -282,7 +283,8 @@ fn replace_or_append<T>(list: &mut Vec<T>, index: Option<usize>, entry: T) -> us
     index.unwrap_or(list.len() - 1)
 }
 
-/// Parses a TOML table as the only group or service of a configuration file.
+/// Parses the TOML table of one group or service. The table is treated as a configuration file with
+/// no other entries.
 fn parse_item_table(
     key: &str,
     mut table: Table,

@@ -6,7 +6,7 @@ use komainu_proto::domain::Document;
 use super::field::ConfigItemKind;
 use crate::page::encode_query;
 
-/// The code of the warning that no certificate covers a host of a service.
+/// The code of the warning for a service's host name that no certificate covers.
 const HOST_WITHOUT_CERTIFICATE: &str = "host_without_certificate";
 
 /// An error that a form shows.
@@ -39,7 +39,7 @@ impl FieldError {
     }
 }
 
-/// The location in the configuration of the group, service or backend that a form edits.
+/// Locates the edited group, service or backend within the configuration.
 #[derive(Clone, Debug)]
 pub(super) struct ConfigItemLocation {
     pub(super) kind: ConfigItemKind,
@@ -84,7 +84,8 @@ impl ConfigItemLocation {
             let subject = own_key.filter(|key| !key.is_empty()).unwrap_or(problem.field.as_str());
             text = format!("{subject}: {text}");
         }
-        // The advice for a missing certificate names shell commands. The console has a page for it.
+        // For a missing certificate, omit the suggested fix, which consists of shell commands. Link
+        // to the console's certificates page instead.
         let is_passthrough =
             service_config.and_then(|service| service.http.as_ref()).is_some_and(|http| http.tls_passthrough);
         let needs_certificate = path.ends_with(".http.tls") && !is_passthrough;
@@ -133,7 +134,7 @@ impl ConfigItemLocation {
     fn field_name_for_path(&self, path: &str) -> String {
         let group_key = self.group_path.as_deref().and_then(|group| relative_config_key(group, path));
         let name = match (relative_config_key(&self.path, path), group_key) {
-            // An error that names no key means that another item uses the same address and port.
+            // If the error names no key, another item uses the same address and port.
             (Some(""), _) => "port",
             // An error on the whole `http` table means that another service uses the same host and
             // path.

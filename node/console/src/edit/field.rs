@@ -192,8 +192,8 @@ pub(super) struct FormField {
     /// The text of the default value. It is empty if the key is absent by default.
     pub(super) default: String,
     pub(super) required: bool,
-    /// Whether the field edits a configuration key of the item itself. The other fields configure a
-    /// service's VIP group or certificate.
+    /// Whether the form field maps to a configuration key of the edited group, service or backend.
+    /// The other fields configure a service's VIP group or certificate.
     pub(super) is_key: bool,
     pub(super) section: FormSection,
     pub(super) visible_when: VisibleWhen,
@@ -285,8 +285,8 @@ impl<T: FormInputType> FormInputType for Option<T> {
     const INPUT_KIND: InputKind = T::INPUT_KIND;
 }
 
-/// Expands key declarations from `komainu_proto::keys` to a vector of form fields whose names begin
-/// with `$prefix`.
+/// Expands key declarations from `komainu_proto::keys` to a vector of form fields. Each field name
+/// begins with `$prefix`.
 macro_rules! declared_fields {
     (
         { $prefix:literal }

@@ -10,8 +10,8 @@ pub(super) struct SectionView {
     pub(super) title: &'static str,
     pub(super) classes: &'static str,
     pub(super) collapsible: bool,
-    /// Whether a collapsible form section is initially expanded. This is the case if it contains an
-    /// error or a field that the user is expected to fill in.
+    /// Whether a collapsible form section is initially expanded. A section is expanded if it
+    /// contains an error, or if the user is expected to fill in one of its fields.
     pub(super) open: bool,
     /// The labels of the fields that differ from their defaults.
     pub(super) customised: String,
@@ -22,8 +22,8 @@ pub(super) struct FieldView {
     pub(super) name: &'static str,
     pub(super) label: &'static str,
     pub(super) is_key: bool,
-    /// The configuration key that the form displays for this field if the service is in mode `tcp`.
-    /// It replaces `name`.
+    /// The field's configuration key in mode `tcp`. For a service in that mode, the form displays
+    /// this key instead of `name`.
     pub(super) tcp_key: Option<String>,
     /// The pieces of the help text, each with a flag that marks it as inline code.
     pub(super) help: Vec<(bool, &'static str)>,
@@ -38,7 +38,8 @@ pub(super) struct FieldView {
     pub(super) errors: Vec<FieldError>,
 }
 
-/// Returns the sections of a form. The ACME account's fields are left out if there is an account.
+/// Returns the sections of a form. If the cluster already has an ACME account, the fields for
+/// creating one are left out.
 pub(super) fn build_form_sections(
     kind: ConfigItemKind,
     values: &FormFields,

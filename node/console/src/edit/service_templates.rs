@@ -30,8 +30,9 @@ const HTTPS_PRESET: FieldValues = &[
     ("acme.order", "yes"),
     ("health.type", "tcp"),
 ];
-/// The preset form values for a service that serves one URL path of an existing HTTPS site. They
-/// include no certificate and no HTTPS redirect, because the site's main service provides both.
+/// The preset form values for a service that handles one URL path of an existing HTTPS site. The
+/// preset includes no certificate and no HTTPS redirect, because the site's main service provides
+/// both.
 const HTTPS_PATH_ROUTING_PRESET: FieldValues =
     &[("mode", "http"), ("port", "443"), ("http.tls", "yes"), ("health.type", "tcp")];
 const TCP_PRESET: FieldValues = &[("mode", "nat"), ("health.type", "tcp")];

@@ -12,8 +12,8 @@ use super::field::{FormField, VisibleWhen};
 use super::value::InputKind;
 use super::*;
 
-/// A configuration with values that a browser would alter, and with keys that the form hides in the
-/// service's mode.
+/// A configuration with edge cases. Browsers would alter some of its values. The form hides some of
+/// its keys because of the service's mode.
 const EDGE_CASE_CONFIG: &str = r#"
 [[group]]
 name = "front"

@@ -42,8 +42,8 @@ pub(super) fn group_table(group: &Group) -> Table {
     extract_single_toml_table(&Document { groups: vec![group.clone()], services: Vec::new() }, "group")
 }
 
-/// Returns a service as the table that `komainu export` writes, except that the proxy settings are
-/// always under `http`, because both proxy modes share those form fields.
+/// Returns a service as the TOML table that `komainu export` writes. However, the proxy settings
+/// are always under `http`, because modes `tcp` and `http` share the same form fields.
 pub(super) fn service_table(service: &Service) -> Table {
     let mut table = extract_single_toml_table(
         &Document { groups: Vec::new(), services: vec![service.clone()] },
@@ -53,8 +53,8 @@ pub(super) fn service_table(service: &Service) -> Table {
     table
 }
 
-/// Moves the proxy settings of a service in mode `tcp` from the `http` table back to the `tcp`
-/// table, where a configuration file has them.
+/// Renames a service's `http` table back to `tcp` if the service is in mode `tcp`. A configuration
+/// file uses that name for the proxy settings of such a service.
 pub(super) fn move_proxy_keys_to_tcp_table(service: &mut Table) {
     if service.get("mode").and_then(Value::as_str) == Some("tcp") {
         rename_key(service, "http", "tcp");
@@ -134,8 +134,8 @@ fn scalar_text(value: &Value) -> String {
     }
 }
 
-/// Returns whether two texts of a field are equal apart from the changes that browsers make to line
-/// breaks and NUL characters.
+/// Returns whether two texts of a form field are equal. Differences in line breaks and NUL
+/// characters are ignored, because browsers alter those characters.
 pub(super) fn is_same_field_text(input: InputKind, a: &str, b: &str) -> bool {
     let normalise = |text: &str| {
         let text = text.replace("\r\n", "\n").replace('\r', "\n").replace('\0', "\u{fffd}");
@@ -246,9 +246,9 @@ fn format_backend_line(backend: &Table) -> String {
     line
 }
 
-/// Performs a three-way merge of backend lists: applies the changes from `base` to `current` to the
-/// `submitted` list. If both sides changed the same backend, the submitted line wins. Returns the
-/// merged list and whether there was such a conflict.
+/// Performs a three-way merge of backend lists: the differences between `base` and `current` are
+/// applied to `submitted`. If both sides changed the same backend, the submitted line wins. Returns
+/// the merged list and whether there was such a conflict.
 pub(super) fn merge_backends(base: &str, current: &str, submitted: &str) -> (String, bool) {
     let base_lines: HashMap<&str, &str> = lines_by_backend_name(base).collect();
     let current_lines: HashMap<&str, &str> = lines_by_backend_name(current).collect();
@@ -278,8 +278,8 @@ fn generate_backend_name(endpoints: &str) -> String {
     parts.join("-")
 }
 
-/// Parses a backend from a line in the format of [`format_backend_line`]. The name is optional. If
-/// the backend already exists in `before`, it keeps the settings that the line cannot express.
+/// Parses a backend from a line in the format of [`format_backend_line`]. The name is optional. An
+/// existing backend in `before` keeps any settings that the line cannot express.
 fn parse_backend(line: &str, before: &[Table]) -> Result<Table, String> {
     let invalid = |expected: &str| {
         format!(
