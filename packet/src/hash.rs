@@ -29,8 +29,8 @@ pub const MAX_KEY_WORDS: usize = 2 * WORD_PAIR_MULTIPLIERS.len();
 /// The multipliers of MurmurHash3's 64-bit finalizer (Austin Appleby, public domain).
 const FINALIZER_MULTIPLIERS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53];
 
-/// The backend ID is multiplied by this constant and added to the hash that selects a flow's SNAT
-/// address and port. It is 2^32 divided by the golden ratio.
+/// The backend ID is multiplied by this constant, and the product is added to a flow's SNAT hash.
+/// That hash selects the SNAT address and port. The constant is 2^32 divided by the golden ratio.
 const SNAT_HASH_STEP_PER_BACKEND: u32 = 0x9e37_79b1;
 
 /// Hashes a flow's 5-tuple: client address and port, VIP and port, and IANA protocol number.
@@ -54,10 +54,9 @@ pub fn hash_client(seed: u32, client: IpAddr) -> u32 {
     }
 }
 
-/// Returns the hash that selects a flow's first candidate SNAT address and port. It is
-/// deterministic, so a node that takes over the flow almost always selects the same ones. The
-/// backend ID is mixed in last, so that the eBPF program can start hashing before it has looked up
-/// the backend.
+/// Returns the hash that selects a flow's first candidate SNAT address and port. The hash is
+/// deterministic, so a new owner almost always selects the same address and port. The backend ID is
+/// mixed in last, so the eBPF program can start hashing before the backend lookup.
 pub fn hash_for_snat(seed: u32, client: IpAddr, client_port: u16, service: u32, backend: u32) -> u32 {
     let port = u32::from(client_port);
     let hash = match client {

@@ -452,8 +452,8 @@ impl Pipeline {
         Ok(verdict)
     }
 
-    /// Returns the flow's entry in the flow table, and creates it if the mode or the backend
-    /// selection requires tracking.
+    /// Returns the flow's entry in the flow table. A missing entry is created if the forwarding
+    /// mode or the backend selection requires tracking.
     fn track_flow(
         &mut self,
         cx: &FrameContext<'_>,
@@ -541,8 +541,8 @@ impl Pipeline {
 
 /// Forwarding from the backend to the client, in the NAT modes.
 impl Pipeline {
-    /// Forwards a packet that was sent to a SNAT address to the client of its flow. Drops the
-    /// packet if no flow has that SNAT address and port.
+    /// Handles a packet that is addressed to a SNAT address, and forwards it to the flow's client.
+    /// Drops the packet if no flow has that SNAT address and port.
     fn forward_nat_response(
         &mut self,
         cx: &FrameContext<'_>,
@@ -652,8 +652,8 @@ impl Pipeline {
         if ip.ttl <= 1 {
             return Err(NotForwarded::SendIcmpError(required_lease, router, IcmpError::TtlExceeded));
         }
-        // Never forward to a loopback address. A client that forged one as its source could
-        // otherwise reach processes that listen only on loopback.
+        // Never forward to a loopback address. Otherwise a client could forge a loopback source
+        // address and reach processes that listen only on loopback.
         if client.is_loopback() {
             return Err(Reason::NoRoute.into());
         }
@@ -757,9 +757,9 @@ impl Pipeline {
         }
     }
 
-    /// Counts a forwarded packet in the engine's event counters and in its backend's counters. The
-    /// backend's counters are skipped if `generation` shows that the index `number` has been reused
-    /// for another backend.
+    /// Counts a forwarded packet in the engine's event counters and in the backend's counters. The
+    /// backend's counters are skipped if another backend has reused the index `number`. A
+    /// `generation` mismatch reveals such reuse.
     #[inline]
     fn count_forwarded(&mut self, number: u32, generation: u32, size: WireSize, direction: Direction) {
         let state = self.flows.service_and_backend_states.backend_mut(number);
@@ -969,8 +969,8 @@ impl Pipeline {
     }
 }
 
-/// Passes an ICMP message or IP fragment to the kernel if its destination is a VIP that is assigned
-/// to this host. Such a packet is not counted as dropped.
+/// Passes an ICMP message or IP fragment to the kernel instead of dropping it. This applies only to
+/// VIPs that are assigned to this host. Such a packet is not counted as dropped.
 fn pass_to_kernel_if_local(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
     match stop {
         NotForwarded::Drop(_) if cx.forwarding_tables.is_local_address(ip.dst) => NotForwarded::NotOurs,

@@ -100,9 +100,9 @@ impl InterfaceConfigTable {
         Some(Egress { port, next_hop, mac, mtu: self.get(port)?.mtu })
     }
 
-    /// Returns the egress for a packet to this host's own network stack. Its destination MAC
-    /// address is that of the service interface, which tells the data path to deliver the frame
-    /// locally. Local delivery has no MTU limit.
+    /// Returns the egress for a packet to this host's own network stack. The frame is addressed to
+    /// the MAC address of the service interface, so the data path delivers it locally. Local
+    /// delivery has no MTU limit.
     #[cold]
     fn egress_to_host(&self, d: &DissectedFrame, destination: IpAddr) -> Result<Egress, Reason> {
         if !d.vlan.is_empty() {

@@ -118,8 +118,8 @@ impl ReplyBuilder {
     }
 }
 
-/// Returns whether a packet may trigger an ICMP error. It must be TCP or UDP from a unicast source,
-/// and not a non-first fragment.
+/// Returns whether a packet may trigger an ICMP error. The packet must be TCP or UDP and must have
+/// a unicast source. Non-first fragments never trigger an error.
 fn may_trigger_icmp_error(ip: &IpInfo) -> bool {
     let one = match ip.src {
         IpAddr::V4(a) => !(a.is_multicast() || a.is_broadcast() || a.is_unspecified() || a.is_loopback()),

@@ -171,9 +171,8 @@ pub(crate) fn trace_flow(
     })
 }
 
-/// Determines where an existing flow would go under the service's `dead_backend` setting, given its
-/// current backend `flow_backend`. Returns the resulting backend and an explanation for `komainu
-/// trace`.
+/// Applies the service's `dead_backend` setting to an existing flow on the backend `flow_backend`.
+/// Returns the resulting backend and an explanation for `komainu trace`.
 fn apply_dead_backend_policy(
     service: &Service,
     flow_backend: Option<u16>,

@@ -32,8 +32,8 @@ pub(crate) struct BackendSelection {
 pub(crate) enum FlowTracking {
     /// The flow needs no entry in the flow table.
     NotNeeded,
-    /// Track the flow if the flow table has capacity. If it is not tracked, its later packets still
-    /// reach the same backend as long as the Maglev tables do not change.
+    /// Track the flow if the flow table has capacity. An untracked flow still keeps its backend
+    /// while the Maglev tables stay the same.
     Optional,
     /// Track the flow or drop the packet, because later packets could otherwise reach another
     /// backend.
@@ -267,8 +267,8 @@ fn apply_dead_backend_policy(
     }
 }
 
-/// Selects another backend for a flow. This is the backend from source IP persistence
-/// (`persistent`) if there is one, and otherwise the backend that the current Maglev table selects.
+/// Selects another backend for a flow. The backend from source IP persistence (`persistent`) takes
+/// precedence. Otherwise the current Maglev table decides.
 fn rehash_flow(
     flows: &mut FlowTracker,
     service: &Service,
@@ -286,8 +286,8 @@ fn rehash_flow(
     Ok(build_backend_selection(flows, index, backend, flow_tracking, false, hash))
 }
 
-/// Makes tracking optional for a UDP flow whose backend can be derived from the hash alone, so that
-/// it is still forwarded when the flow table is full.
+/// Makes tracking optional for a UDP flow if the hash alone determines its backend. Such a flow is
+/// then forwarded even when the flow table is full.
 fn make_udp_tracking_optional(
     service: &Service,
     slot: MaglevSlotBackends,
@@ -355,9 +355,9 @@ fn select_least_connections(flows: &FlowTracker, service: &Service, index: u16) 
     best.map(|(.., backend)| backend)
 }
 
-/// Decides how to handle a packet when no backend is available. With the `reset` policy the client
-/// is rejected, so that it tries another address or reports an error. With the other policies it
-/// keeps retrying and is served once a backend returns.
+/// Decides how to handle a packet when no backend is available. The `reset` policy rejects the
+/// client, which then tries another address or reports an error. The other policies let the client
+/// retry until a backend recovers.
 fn no_backend_error(service: &Service) -> SelectionError {
     match service.dead_backend_policy {
         DeadBackendPolicy::Reset => SelectionError::Reject,

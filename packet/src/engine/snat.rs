@@ -17,9 +17,9 @@ use crate::hash;
 use crate::plan::Protocol;
 use crate::tables::{ForwardingTables, HASH_SEED};
 
-/// Number of ports tried per SNAT address, which bounds the work per packet. Even if 95 % of the
-/// ports for one backend are in use, only one new flow in 700 finds all 128 candidates taken,
-/// assuming that the used ports are spread randomly.
+/// Number of ports tried per SNAT address, which bounds the work per packet. Suppose that 95 % of
+/// the ports for one backend are in use, spread randomly. Even then, only one new flow in 700 finds
+/// all 128 candidates taken.
 const MAX_PORTS_TRIED: u32 = 128;
 /// Maximum number of SNAT addresses tried per flow.
 const MAX_ADDRESSES_TRIED: usize = 4;
@@ -101,12 +101,12 @@ impl SnatAllocator {
         let service = &tables.services()[usize::from(index)];
         let candidates = self.candidates(flows, tables, index, chosen, key, egress);
         let tcp = service.protocol == Protocol::Tcp;
-        // If a SNAT address is also a VIP, the ports of its services cannot be used.
+        // A SNAT address may also be a VIP. The service ports of that VIP cannot be SNAT ports.
         let serves =
             |c: &BackendKey| tables.find_service(c.snat_address, c.snat_port, service.protocol).is_some();
-        // Select the SNAT port ranges to try. The eBPF program allocates from the lower range too,
-        // so TCP avoids that range once it has too many half-open flows. UDP may still use it as a
-        // fallback, because it is normal for a UDP backend never to respond.
+        // Select the SNAT port ranges to try. The eBPF program shares the lower range, so TCP flows
+        // avoid that range when too many flows are half-open. UDP flows may still fall back to it,
+        // because many UDP backends never respond.
         let parts: &[SnatPortRange] =
             match (flows.ebpf_flow_cache.is_some() && flows.half_open_count >= MAX_HALF_OPEN, tcp) {
                 (false, _) => &[LOWER_SNAT_PORT_RANGE, UPPER_SNAT_PORT_RANGE],

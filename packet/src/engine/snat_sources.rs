@@ -31,16 +31,17 @@ pub(crate) struct InterfaceNetworks([Option<Vec<(IpAddr, u8)>>; Port::MAX_INTERF
 pub(crate) struct BackendLocation {
     /// The interface through which the backend is reached.
     egress_port: Port,
-    /// The directly connected network that contains the next hop, given as an interface and an
-    /// index into that interface's addresses. It is `None` if no interface is on such a network.
+    /// The directly connected network that contains the next hop. The pair holds an interface and
+    /// an index into that interface's addresses. It is `None` if no connected network contains the
+    /// next hop.
     network: Option<(Port, usize)>,
 }
 
 /// The usable SNAT addresses for the backends at one network location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnatAddresses {
-    /// The VIP group's SNAT addresses, in their original order. Each address that the backends on
-    /// this network cannot reach is replaced by one that they can reach.
+    /// The VIP group's SNAT addresses, in their original order. If the backends on this network
+    /// cannot reach an address, a reachable address takes its place.
     pub(crate) reachable_addresses_in_config_order: Box<[IpAddr]>,
     /// The usable addresses without duplicates.
     pub(crate) unique_addresses: Box<[IpAddr]>,
@@ -113,8 +114,8 @@ impl SnatSourceCache {
         self.networks = InterfaceNetworks::from_ports(ports);
     }
 
-    /// Returns the SNAT addresses of the service at `index` for a backend that is reached through
-    /// `port` and `next_hop`.
+    /// Returns the SNAT addresses that the service at `index` can use for a backend. `port` and
+    /// `next_hop` describe the route to that backend.
     pub(crate) fn snat_addresses(
         &mut self,
         tables: &ForwardingTables,

@@ -32,8 +32,8 @@ pub(crate) struct ServiceState {
     pub(crate) tracked_flows: u32,
     /// Copy of [`Service::may_deviate_from_maglev`] from the active forwarding tables.
     pub(crate) may_deviate_from_maglev: bool,
-    /// Whether the service's group is active-active, so that other nodes forward for it at the same
-    /// time.
+    /// Whether the service's VIP group is active-active. If so, other nodes forward the service's
+    /// traffic at the same time.
     pub(crate) is_active_active: bool,
     /// The prefix length and timeout of [`Service::persistence`] in the active forwarding tables.
     pub(crate) persistence: Option<(NonZeroU8, Duration)>,
@@ -56,8 +56,8 @@ pub(crate) struct BackendState {
     pub(crate) tracked_flows: u32,
     /// Number of tracked flows that are closed and only wait for late segments.
     pub(crate) closed_flows: u32,
-    /// Number of SNAT addresses that the backend's flows can use. It starts as all addresses of the
-    /// service, and is reduced once the backend's network is known.
+    /// Number of SNAT addresses that the backend's flows can use. The count initially includes all
+    /// SNAT addresses of the service. It is reduced once the backend's network is known.
     pub(crate) snat_address_count: u16,
     /// The time at which this backend stopped receiving new flows, for example because of a drain.
     /// It is set only while other backends still receive new flows.
@@ -72,9 +72,9 @@ pub(crate) struct BackendState {
     pub(crate) new_flows: u64,
 }
 
-/// Number of flows per backend and SNAT address at which ports become scarce and idle timeouts are
-/// shortened. Closed flows are then removed right after their last segments, and the UDP timeout is
-/// divided by [`PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR`].
+/// SNAT ports count as scarce when a backend has this many flows per SNAT address. Idle timeouts
+/// are then shortened. Closed flows are removed right after their last segments, and the UDP
+/// timeout is divided by [`PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR`].
 ///
 /// This many connections can be opened within a backend's TIME_WAIT period before a port is reused.
 /// It is 91 % of the lower SNAT port range. At that load, 16 candidate ports contain a free one
@@ -110,8 +110,8 @@ pub(crate) struct ServiceAndBackendStates {
     free_service_state_indexes: Vec<u32>,
     backends: Vec<BackendState>,
     free_backend_state_indexes: Vec<u32>,
-    /// For each service in the active forwarding tables, the index of its runtime state and the
-    /// indexes of its backends' runtime states.
+    /// Has one element for each service in the active forwarding tables. An element holds the
+    /// indexes of the runtime states of the service and its backends.
     state_indexes_by_active_service: Vec<(u32, Box<[u32]>)>,
     last_backend_generation: u32,
 }
@@ -169,24 +169,25 @@ impl ServiceAndBackendStates {
         self.services.get(number as usize)?.forwarding_table_index
     }
 
-    /// Returns the VIP group of the service whose runtime state has this index, unless the service
-    /// has been removed.
+    /// Returns the VIP group of a service, or `None` if the service has been removed. `service` is
+    /// the index of the service's runtime state.
     pub(crate) fn service_vip_group(&self, tables: &ForwardingTables, service: u32) -> Option<u32> {
         let index = self.service(service).forwarding_table_index?;
         Some(tables.services()[usize::from(index)].group_id)
     }
 
-    /// Returns the address and port of the backend whose runtime state is at index `number`, and
-    /// whether the backend is still configured. Returns `None` if `service` has no such backend.
+    /// Returns a backend's address and port, and whether the backend is still configured. `number`
+    /// is the index of the backend's runtime state. Returns `None` if `service` has no such
+    /// backend.
     pub(crate) fn backend_endpoint(&self, service: u32, number: u32) -> Option<(IpAddr, u16, bool)> {
         let state = self.backends.get(number as usize)?;
         let (of, _, address, port) = state.identity;
         (of == service).then_some((address, port, state.index_in_service.is_some()))
     }
 
-    /// Returns the addresses and ports that the flows of backend `id` use, including addresses from
-    /// earlier configurations. `service` is the index of the service's runtime state. This scans
-    /// all backends.
+    /// Returns each address and port at which backend `id` still has flows. This includes addresses
+    /// from earlier configurations. `service` is the index of the service's runtime state, and the
+    /// lookup scans all backends.
     pub(crate) fn backend_endpoints(&self, service: u32, id: u32) -> impl Iterator<Item = (IpAddr, u16)> {
         let matching = self
             .backends
@@ -205,8 +206,9 @@ impl ServiceAndBackendStates {
         })
     }
 
-    /// If the backend with the index `number` is down or removed and its connections must be closed
-    /// ([`Service::resets_dead_backend_connections_eagerly`]), returns the backend's service.
+    /// Returns a backend's service if the backend's connections must be closed. The backend must be
+    /// down or removed, and [`Service::resets_dead_backend_connections_eagerly`] must be true.
+    /// `number` is the index of the backend's runtime state.
     pub(crate) fn service_if_backend_needs_teardown<'a>(
         &self,
         tables: &'a ForwardingTables,
@@ -241,9 +243,9 @@ impl ServiceAndBackendStates {
         }
     }
 
-    /// Returns whether an active UDP flow must move to another backend, because its backend has
-    /// been draining for a whole idle timeout. Log and metrics senders never pause, so a drain
-    /// would otherwise never finish.
+    /// Returns whether an active UDP flow must move to another backend. It must move once its
+    /// backend has been draining for a whole idle timeout. Senders of logs and metrics never pause,
+    /// so a drain would otherwise never finish.
     pub(crate) fn must_leave_draining_backend(&self, flow: &Flow, now: BootTime) -> bool {
         flow.state() == State::Udp
             && self

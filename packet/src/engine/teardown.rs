@@ -44,21 +44,21 @@ const FLOW_SLOTS_SCANNED_PER_STEP: usize = 8192;
 /// configuration changes is not enough, because this node also inherits such connections when it
 /// takes over a group.
 const DEAD_BACKEND_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of times that TCP probes are sent to both the client and the backend when a
-/// connection is being closed. Later attempts go only to the backend.
+/// When the engine closes a connection, it sends TCP probes to both the client and the backend this
+/// many times. Later probes go only to the backend.
 const MAX_CLIENT_TEARDOWN_ATTEMPTS: u8 = 5;
 /// Interval between attempts to close a connection. Linux answers one invalid segment per
 /// connection every 500 ms (`tcp_invalid_ratelimit`).
 const TEARDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(600);
-/// Rate limit on further attempts to close connections that are still open after
-/// [`MAX_CLIENT_TEARDOWN_ATTEMPTS`] attempts. It is given in attempts per second, for all such
-/// connections together.
+/// Limits the retries for connections that are still open after [`MAX_CLIENT_TEARDOWN_ATTEMPTS`]
+/// attempts to close them. All such connections share this number of retries per second.
 const BACKEND_TEARDOWN_RETRIES_PER_SECOND: u32 = 200;
-/// How long the engine repeats its resets to a dead backend in `dsr` and `tunnel` mode, where it
-/// cannot see whether they had any effect. It starts again when the backend recovers.
+/// How long the engine repeats its resets to a dead backend in `dsr` and `tunnel` mode. In these
+/// modes the engine cannot see whether a reset had any effect. The resets start again when the
+/// backend recovers.
 const DSR_BACKEND_RESET_RETRY_DURATION: Duration = Duration::from_secs(60);
-/// Maximum number of connections to dead backends that can be in the process of closing. When it is
-/// exceeded, the connection whose next retry is due first is abandoned.
+/// The engine closes at most this many connections to dead backends at the same time. Beyond this
+/// limit, it abandons the connection with the earliest scheduled retry.
 const MAX_CONCURRENT_TEARDOWNS: usize = 1 << 16;
 /// Maximum number of TCP segments per second that the engine answers with resets while it closes
 /// connections to dead backends.
@@ -66,8 +66,8 @@ const TEARDOWN_RESPONSES_PER_SECOND: u32 = 50_000;
 /// Maximum number of resets per second to the backends of untracked connections. It equals the
 /// limit on resets to their clients.
 const UNTRACKED_RESETS_PER_SECOND: u32 = 1000;
-/// Acknowledgment number of a TCP probe. An endpoint that has already closed the connection uses it
-/// as the sequence number of its reset.
+/// Acknowledgment number of a TCP probe. If an endpoint has already closed the connection, its
+/// reset carries this value as the sequence number.
 const TCP_PROBE_ACK_NUMBER: u32 = 1;
 
 /// One end of a connection.
@@ -85,7 +85,7 @@ struct Teardown {
     attempts: u8,
     client_closed: bool,
     backend_closed: bool,
-    /// Sequence number of the client's latest segment, which the backend expects in a reset.
+    /// Sequence number of the client's latest segment. The backend expects this number in a reset.
     client_seq: Option<u32>,
 }
 
@@ -94,8 +94,8 @@ struct Teardown {
 #[derive(Debug)]
 pub(super) struct ConnectionCloser {
     pub(super) generated_frames: GeneratedFrames,
-    /// Maps each backend whose connections must be closed to its VIP group. The key is the index of
-    /// the backend's runtime state.
+    /// The VIP group of each backend whose connections must be closed. The key is the index of the
+    /// backend's runtime state.
     dead_backends: BTreeMap<u32, u32>,
     /// The progress of closing each connection, by flow. An entry is stale if its `FlowId` no
     /// longer refers to a flow that is being reset.
@@ -166,7 +166,8 @@ impl ConnectionCloser {
         self.teardowns_by_due_time.insert((teardown.next_attempt_at, id));
     }
 
-    /// Removes and returns the teardown that is due first, if it is due by `until`.
+    /// Removes and returns the earliest scheduled connection teardown. Returns `None` if no
+    /// teardown is due by `until`.
     fn pop_due_teardown(&mut self, until: BootTime) -> Option<(FlowId, Teardown)> {
         self.teardowns_by_due_time.first().filter(|(due, _)| *due <= until)?;
         let (_, id) = self.teardowns_by_due_time.pop_first()?;
@@ -211,7 +212,7 @@ impl<'a> ConnectionPaths<'a> {
 }
 
 /// Returns the header of a TCP probe with the given flags. The sequence number changes with each
-/// attempt, because an end may ignore a probe that happens to be in its receive window.
+/// attempt, because an endpoint may ignore a probe inside its receive window.
 fn build_probe_header(flags: Flags, attempt: u8) -> TcpSegmentHeader {
     TcpSegmentHeader { flags, seq: u32::from(attempt).wrapping_mul(0x9e37_79b9), ack: TCP_PROBE_ACK_NUMBER }
 }
@@ -339,9 +340,9 @@ impl Pipeline {
                 generated.push(cx, &self.ports, &paths.backend, build_probe_header(flags, attempt));
             }
         }
-        // If the attempt counter overflows, restart it at an even number that is at least
-        // `MAX_CLIENT_TEARDOWN_ATTEMPTS`. Odd and even attempts then keep sending different
-        // probes, and the client is not probed again.
+        // If the attempt counter overflows, restart it at twice `MAX_CLIENT_TEARDOWN_ATTEMPTS`.
+        // This value is even, so the two kinds of probe keep alternating. It is also high enough
+        // that the client is not probed again.
         teardown.attempts = attempt.checked_add(1).unwrap_or(2 * MAX_CLIENT_TEARDOWN_ATTEMPTS);
         teardown.next_attempt_at = if is_two_sided {
             cx.now.plus(TEARDOWN_RETRY_INTERVAL)
@@ -355,8 +356,8 @@ impl Pipeline {
         self.connection_closer.schedule_teardown(id, teardown);
     }
 
-    /// Handles a segment from one end of a tracked connection that must be closed: resets the
-    /// sender, and resets the other end on the sender's behalf.
+    /// Handles a segment of a tracked connection that must be closed. Sends one reset to the
+    /// segment's sender, and another to the opposite endpoint on the sender's behalf.
     #[cold]
     pub(super) fn handle_teardown_segment(
         &mut self,
@@ -378,8 +379,8 @@ impl Pipeline {
         let segment = bytes::clamped_slice(frame.bytes, ip.l4_offset, ip.end_offset);
         let header = TcpSlice::from_slice(segment).map_err(|_| Reason::DeadBackend)?;
         let seq = header.sequence_number();
-        // If the segment is a reset or a SYN-ACK that answers this node's TCP probe, its sequence
-        // number does not belong to the connection that is being closed.
+        // The segment may be a reset or SYN-ACK in response to this node's TCP probe. Its sequence
+        // number then does not belong to the original connection.
         let is_closed = header.rst() || header.syn();
         let has_valid_seq = !(header.syn() || header.rst() && seq <= TCP_PROBE_ACK_NUMBER);
         if let Some(teardown) = self.connection_closer.teardowns.get_mut(&id) {
@@ -409,8 +410,9 @@ impl Pipeline {
         Ok(Verdict::Reply { port: cx.ingress_port, lease_condition: required_lease })
     }
 
-    /// Resets the backend of an untracked connection with the sequence number of the client's
-    /// segment. In full NAT, the SNAT port of such a connection is unknown.
+    /// Sends a reset to the backend of an untracked connection. The reset carries the sequence
+    /// number of the client's segment. Nothing is sent in full NAT, because the SNAT port is
+    /// unknown.
     #[cold]
     pub(super) fn reset_untracked_backend(
         &mut self,

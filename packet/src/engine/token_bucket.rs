@@ -2,7 +2,7 @@
 
 use crate::time::BootTime;
 
-/// A token bucket that holds as many tokens as it gains in a quarter of a second.
+/// A token bucket. Its capacity equals a quarter of a second of refill.
 #[derive(Clone, Debug)]
 pub(crate) struct TokenBucket {
     tokens_per_second: u64,

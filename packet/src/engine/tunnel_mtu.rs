@@ -104,8 +104,8 @@ impl TunnelPathMtuTable {
         self.reduced_path_mtus.get(&backend).map_or(link_mtu, |(mtu, _)| link_mtu.min(*mtu))
     }
 
-    /// Returns the maximum size that the packet in `frame` may have when it is sent to the address
-    /// `to`. If `encapsulation` is set, this is the limit of the tunnel.
+    /// Returns the size limit for sending the packet in `frame` to the address `to`. If
+    /// `encapsulation` is set, the tunnel's limit applies.
     #[inline]
     pub(super) fn max_packet_len(
         &self,
@@ -150,8 +150,8 @@ struct TunnelError {
     backend: IpAddr,
     encapsulation: Encapsulation,
     mtu: u32,
-    /// The offset in the frame at which the ICMP error quotes the client's packet. It may lie
-    /// beyond the end of the frame if the router quoted only the tunnel's outer headers.
+    /// The offset of the quoted client packet in the ICMP error's frame. The offset may lie beyond
+    /// the end of the frame if the router quoted only the tunnel's outer headers.
     inner_offset: usize,
 }
 
@@ -186,7 +186,7 @@ fn ip_header_len(v6: bool) -> usize {
     if v6 { ipv6::HEADER_LEN } else { ipv4::MIN_HEADER_LEN }
 }
 
-/// Returns the length that the header of a quoted packet states.
+/// Reads the length of a quoted packet from its IP header.
 fn packet_len_from_ip_header(frame: &[u8], l3: usize, v6: bool) -> usize {
     if v6 {
         ipv6::HEADER_LEN + usize::from(bytes::read_u16(frame, l3 + 4))

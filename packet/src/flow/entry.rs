@@ -60,8 +60,8 @@ pub struct Flow {
     /// Links to the neighbouring entries in the eviction queue.
     pub(super) eviction_prev: u32,
     pub(super) eviction_next: u32,
-    /// If this flow was received from another node, the number of the flow synchronisation round in
-    /// which it arrived. It is 0 for this node's own flows.
+    /// The number of the synchronisation round in which this flow arrived from another node. It is
+    /// 0 for this node's own flows.
     pub(super) received_in_sync_round: u32,
     /// Whether this flow has been synchronised to other nodes, and they still consider it open.
     pub(super) is_synced: bool,
@@ -69,7 +69,7 @@ pub struct Flow {
     pub(super) state_version: u8,
     /// Whether the engine is resetting both ends of the connection.
     pub(super) is_resetting: bool,
-    /// The prefix length of the source IP persistence entry that this flow keeps alive, if any.
+    /// If this flow keeps a source IP persistence entry alive, this is the entry's prefix length.
     pub(super) persistence_prefix_len: Option<NonZeroU8>,
 }
 
@@ -117,8 +117,8 @@ impl Flow {
         self.is_synced
     }
 
-    /// Returns whether the flow is confirmed by further traffic, which protects it from eviction
-    /// during a flood. The `state` module has the exact definition.
+    /// Returns whether further traffic has confirmed the flow. A confirmed flow is protected from
+    /// eviction during a flood. The `state` module has the exact definition.
     pub fn is_confirmed_by_traffic(&self) -> bool {
         self.tracking_state.is_confirmed_by_traffic
     }

@@ -172,8 +172,9 @@ impl HashBucketArray {
             if cell == 0 {
                 break;
             }
-            // Move a value into the empty bucket only if that bucket lies between the one that its
-            // hash selects and its current one. Otherwise lookups would no longer find the value.
+            // A value's probe sequence runs from its home bucket to its current bucket. Move the
+            // value only if the empty bucket lies on that sequence. Otherwise lookups would no
+            // longer find the value.
             let home = (cell >> 32) as usize & self.index_mask;
             if (at.wrapping_sub(home) & self.index_mask) >= (at.wrapping_sub(hole) & self.index_mask) {
                 self.cells[hole] = cell;

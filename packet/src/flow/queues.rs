@@ -4,9 +4,9 @@ use super::entry::{Flow, FlowSlab};
 use super::state::{State, TrackingState};
 use super::wheel::END_OF_LIST;
 
-/// The lowest possible limit on half-open flows. The limit is 1/16 of the flow table's capacity if
-/// that is larger, and it bounds the memory that a SYN flood can use. With a table of 2^20 flows, a
-/// handshake has 650 ms to complete at 100,000 SYNs per second, and 130 ms at 500,000.
+/// The limit on half-open flows is 1/16 of the flow table's capacity, but at least this value. The
+/// limit bounds the memory that a SYN flood can use. With a table of 2^20 flows, a handshake has
+/// 650 ms to complete at 100,000 SYNs per second, and 130 ms at 500,000.
 const MIN_HALF_OPEN_LIMIT: usize = 1 << 14;
 
 /// FIFO queues of the flows that are not confirmed ([`Flow::is_confirmed_by_traffic`]) and may be evicted.
@@ -53,9 +53,9 @@ impl EvictionQueues {
         self.half_open.oldest()
     }
 
-    /// Returns the flow to evict from a full table. Closed flows go first, because nothing is lost
-    /// with them. Half-open flows go last: their number is limited anyway, and a UDP flood must not
-    /// block new connections.
+    /// Returns the flow to evict from a full table. Closed flows go first, because evicting them
+    /// loses nothing. Half-open flows go last: their number is limited anyway, and a UDP flood must
+    /// not block new connections.
     pub(super) fn next_to_evict(&self) -> Option<u32> {
         self.closed.oldest().or(self.other_unconfirmed_flows.oldest()).or(self.half_open.oldest())
     }

@@ -25,15 +25,14 @@ use std::time::Duration;
 
 use crate::plan::Protocol;
 
-/// Idle timeout of a flow for which only the SYN has been seen. It is longer than the time until
-/// the fourth SYN retransmission (1 + 2 + 4 + 8 s, RFC 6298 §5), after which most clients have
-/// given up.
+/// Idle timeout of a flow that has sent only a SYN. The timeout outlasts four SYN retransmissions
+/// (1 + 2 + 4 + 8 s, RFC 6298 §5). Most clients have given up by then.
 pub const SYN_SENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle timeout after one side's FIN. The other side may still be preparing its response, and RFC
 /// 5382 §5 (REQ-5) requires at least 4 minutes.
 pub const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(240);
-/// In modes where the backend's FIN may not be visible (`dsr`), a flow counts as closed once it has
-/// been idle for this long after the client's FIN. A drain waits for this timeout.
+/// Idle time after the client's FIN until a flow counts as closed. This applies to modes such as
+/// `dsr`, where the backend's FIN may not be visible. A drain waits for this timeout.
 pub const PRESUMED_CLOSED_TIMEOUT: Duration = Duration::from_secs(20);
 /// Idle timeout after an RST, or after both FINs if the flow holds no SNAT port. It allows for
 /// retransmissions of the last segments.
@@ -43,9 +42,9 @@ pub const CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// client's SYN from the same SNAT port. The extra 2 seconds cover transit time and late timers.
 pub const TIME_WAIT_TIMEOUT: Duration = Duration::from_secs(62);
 
-/// Idle timeout of a UDP flow that is tracked only for NAT, once the backend has responded. It
-/// equals the timeout of common DNS resolvers, so the response to a second query from the same port
-/// is still forwarded.
+/// Idle timeout of a UDP flow after the backend has responded. It applies to flows that are tracked
+/// only for NAT. The value equals the timeout of common DNS resolvers, so the response to a second
+/// query from the same port is still forwarded.
 pub const UDP_TIMEOUT_AFTER_RESPONSE: Duration = Duration::from_secs(5);
 /// Maximum time for which the engine keeps a flow while it tries to reset both ends.
 pub const MAX_CONNECTION_RESET_DURATION: Duration = Duration::from_secs(15 * 60);
@@ -265,7 +264,8 @@ impl TrackingState {
         [Direction::ToBackend, Direction::ToClient].into_iter().all(|direction| {
             let mut after = *self;
             after.advance_for_segment(plain, direction);
-            // Ignore whether the backend has responded if this node sees only the client's packets.
+            // If this node sees only the client's packets, ignore changes of
+            // `has_backend_responded`.
             after.has_backend_responded = if self.sees_both_directions {
                 after.has_backend_responded
             } else {

@@ -153,8 +153,8 @@ impl FlowTable {
         self.entries.get(id.0)
     }
 
-    /// Returns the flow that is currently stored at the position `id`, if any. It may be a
-    /// different flow if the original one has been removed.
+    /// Returns the flow that is currently stored at the position `id`, if any. Another flow may
+    /// have taken that position since the original flow was removed.
     pub fn flow_in_slot(&self, id: FlowId) -> Option<&Flow> {
         self.entries.slots.get(id.flow_table_index())?.as_ref()
     }

@@ -57,8 +57,8 @@ impl TimerWheel {
         (self.next_tick_to_expire + 1) << TICK_DURATION_LOG2_NS
     }
 
-    /// Advances an empty timer wheel directly to `time_ns`, so that it need not step through its
-    /// empty slots.
+    /// Advances an empty timer wheel directly to `time_ns`. This avoids stepping through the empty
+    /// slots.
     pub(super) fn skip_to_time(&mut self, time_ns: u64) {
         self.next_tick_to_expire = self.next_tick_to_expire.max(Self::tick_containing(time_ns));
     }

@@ -124,8 +124,8 @@ fn multicast_and_unicast_solicitations_are_answered() {
     );
 }
 
-/// A solicited advertisement must carry the same router flag as the announcement. A host deletes
-/// its routes through a neighbour that clears the flag.
+/// A solicited neighbour advertisement must carry the same router flag as an unsolicited one. If a
+/// neighbour clears the flag, hosts delete their routes through that neighbour.
 #[test]
 fn every_advertisement_of_an_inside_vip_has_the_router_flag() {
     let mut world = new_test_node();
@@ -201,8 +201,8 @@ fn address_conflict_is_reported_while_the_lease_is_held() {
     assert_eq!(claims, [claim(vip(false)), claim(vip(true))], "each address must be reported once");
     assert_eq!(world.counter_value("foreign_claim"), 6);
 
-    // This node's own announcement is not a conflict, and neither is the owner's while this node is
-    // the standby.
+    // This node's own gratuitous ARP is not a conflict. While this node is the standby, the owner's
+    // gratuitous ARP is not a conflict either.
     let own = arp::ArpMessage::gratuitous_request(expect_ipv4(vip(false)), OWN_MAC)
         .to_frame([0xff; 6], OWN_MAC)
         .to_vec();

@@ -460,8 +460,9 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
         *counts.entry((inside, snat.ip())).or_default() += 1;
     }
     assert!(counts.len() == 4 && counts.values().all(|n| *n > 300), "{counts:?}");
-    // From a mid-flow packet, another node derives the same SNAT address. It also derives the same
-    // port, unless two flows collided and arrive in a different order.
+    // Another node derives the same SNAT address from a mid-flow packet. It usually derives the
+    // same port too. The port can differ if two flows competed for it and now arrive in a different
+    // order.
     let mut standby = with(&addresses);
     let mut moved = 0;
     for (port, (_, _, snat)) in bound.iter().rev() {
@@ -470,9 +471,9 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
         moved += u32::from(derived != *snat);
     }
     assert!(moved < 20, "{moved} of 2000 have another port");
-    // Check compatibility with older releases, which selected a SNAT address regardless of its
-    // network. If the backend can reach the address that they selected, this release must select
-    // the same address and port.
+    // Check compatibility with older releases, which ignored the network when selecting a SNAT
+    // address. Their choice may be reachable from the backend. In that case, this release must
+    // select the same address and port.
     let mut same = 0;
     for (port, (out, _, snat)) in &bound {
         let backend = service.backends.iter().find(|b| b.address == bound[port].1).unwrap();
@@ -645,9 +646,8 @@ fn arbitrary_ops() -> impl Strategy<Value = Vec<TestOperation>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// A flow stays on its backend through any configuration change while that backend is alive. As
-    /// in a real cluster, the previous Maglev table is discarded only after every older flow has
-    /// sent a packet.
+    /// A configuration change never moves a flow away from a live backend. As in a real cluster,
+    /// the previous Maglev table is discarded only after every older flow has sent a packet.
     #[test]
     fn a_flow_never_moves_while_its_backend_is_alive(
         ops in arbitrary_ops(),

@@ -122,7 +122,7 @@ pub fn service_plan(mode: Mode, v6: bool, protocol: Protocol, backends: u32) -> 
     }
 }
 
-/// Extends a service to a port range whose backends receive each packet on its original destination
+/// Extends a service to a port range. The backends receive each packet on its original destination
 /// port.
 pub fn with_port_range(mut service: ServicePlan) -> ServicePlan {
     service.last_port = Some(service.port + 10);

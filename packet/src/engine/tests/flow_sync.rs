@@ -102,7 +102,7 @@ fn flows_survive_a_failover_during_a_maglev_table_change_in_every_mode() {
     }
 }
 
-/// A flood never gets past the first packet of each flow, so such flows must not be synchronised.
+/// In a flood, each flow consists of a single packet. Such flows must not be synchronised.
 #[test]
 fn syn_flood_is_not_synchronised() {
     for mode in [Mode::Dsr, Mode::Nat] {
@@ -246,9 +246,9 @@ fn flow_closure_is_sent_once() {
     assert_eq!(standby.counters().flows, 0);
 }
 
-/// The standby must reserve the SNAT ports of closed flows, as the owner does. Otherwise, after a
-/// failover, it could select a different SNAT port than the old owner did for a flow that was not
-/// synchronised yet.
+/// The standby must reserve the SNAT ports of closed flows, as the owner does. A flow may still be
+/// unsynchronised at a failover. Without the reservations, the new owner could select a different
+/// SNAT port for that flow.
 #[test]
 fn standby_skips_the_same_time_wait_ports_as_the_owner() {
     let (mut owner, outbox, mut standby) =
@@ -270,8 +270,8 @@ fn standby_skips_the_same_time_wait_ports_as_the_owner() {
     }
 }
 
-/// The update that reports a closed flow identifies the flow by its backend. One of the nodes may
-/// already have removed that backend or changed its address.
+/// When a flow closes, the flow update identifies it by its backend. One of the nodes may already
+/// have removed that backend or changed the backend's address.
 #[test]
 fn flow_closure_is_applied_when_the_plans_differ() {
     let before = service_plan(Mode::Nat, false, Protocol::Tcp, 2);
@@ -553,8 +553,8 @@ fn update_that_does_not_match_the_plan_is_rejected() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// After any sequence of steps, a standby that received every update holds the same flows as
-    /// after a full synchronisation, and forwards every established flow as the owner did.
+    /// After any sequence of steps, incremental updates must give the standby the same flows as a
+    /// full synchronisation. The standby must also forward every established flow as the owner did.
     #[test]
     fn synchronised_standby_forwards_like_the_owner(
         mode in prop::sample::select(vec![Mode::Dsr, Mode::NatTransparent, Mode::Nat]),

@@ -114,8 +114,8 @@ fn fragments_follow_the_first_fragment_in_both_directions() {
     }
 }
 
-/// RFC 6864 requires identifications to be unique per source address, even if NAT has merged
-/// several senders into that address.
+/// RFC 6864 requires the IPv4 Identification field to be unique per source address. This also
+/// applies when NAT maps several senders to one address.
 #[test]
 fn fragments_behind_one_source_address_get_distinct_identifications() {
     for mode in [Mode::Nat, Mode::NatTransparent, Mode::Dsr] {

@@ -14,8 +14,8 @@ use crate::lane::FlowFilter;
 use crate::plan::*;
 use crate::time::BootTime;
 
-/// The SNAT addresses and ports that are in use in the mock eBPF program. Each maps to the state
-/// and version of its flow, or to `None` if it is only reserved.
+/// The SNAT bindings (address and port) that the mock eBPF program has in use. Each binding maps to
+/// the state and version of its flow. A binding that is only reserved maps to `None`.
 #[derive(Debug, Default)]
 struct CacheContents {
     snat_bindings: HashMap<BackendKey, Option<(u8, u8)>>,
@@ -146,8 +146,8 @@ fn backend_key_for_port(snat_port: u16) -> BackendKey {
     }
 }
 
-/// Returns the event that the eBPF program would report next for the flow of `event`, after the TCP
-/// segment `segment` has arrived.
+/// Simulates the arrival of the TCP segment `segment` on the flow of `event`. Returns the next
+/// event that the eBPF program would report.
 fn next_flow_event(event: &FlowEvent, segment: SegmentKind, direction: Direction) -> FlowEvent {
     let (progress, ..) =
         advance_bidirectional_flow_state(event.encoded_flow_state, segment, direction).unwrap();

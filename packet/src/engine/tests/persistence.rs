@@ -157,8 +157,8 @@ fn standby_learns_the_entries_from_flows_and_from_a_full_synchronisation() {
     for n in 0..1500 {
         open_and_close_connection(&mut owner, nth_client(n));
     }
-    // Send ACKs that belong to no connection, which create flows to other backends. These flows
-    // must not change the clients' persistence entries.
+    // Send ACKs that belong to no connection. These ACKs create flows to other backends, but must
+    // not change the clients' persistence entries.
     for n in 0..30 {
         owner.send_frame(&tcp_frame(nth_client(n), 77, ACK)).expect_sent();
     }

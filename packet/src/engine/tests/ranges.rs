@@ -11,7 +11,7 @@ use crate::plan::*;
 
 const PORT_RANGE: (u16, u16) = (10_000, 20_000);
 
-/// Returns a service on [`PORT_RANGE`] whose backends receive each packet on its original
+/// Returns a service on [`PORT_RANGE`]. Its backends receive each packet on the original
 /// destination port.
 fn port_range_service(mode: Mode, v6: bool, protocol: Protocol) -> ServicePlan {
     let mut service = service_plan(mode, v6, protocol, 4);
@@ -149,7 +149,8 @@ fn flow_updates_include_the_destination_port() {
         }
         let adopted = standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
         assert_eq!((adopted.applied, adopted.rejected), (50, 0));
-        // Close one flow. The flow update for the standby identifies it by its SNAT binding.
+        // Close one flow. The update to the standby identifies the flow by its SNAT address and
+        // port.
         owner
             .send_frame(&request_to_port(Protocol::Tcp, false, PORT_RANGE.0).flags(RST).build())
             .expect_sent();

@@ -38,7 +38,7 @@ fn send_through_tunnel(world: &mut TestNode, frame: &[u8]) -> Vec<Vec<u8>> {
     world.engine.encapsulated_frames().map(<[u8]>::to_vec).collect()
 }
 
-/// Returns a router's error about the frame `sent`, which quotes `quote_len` bytes.
+/// Returns a router's ICMP error about the frame `sent`. The error quotes `quote_len` bytes.
 fn router_too_big_error(sent: &[u8], mtu: u16, quote_len: usize) -> Vec<u8> {
     let v6 = sent[12] == 0x86;
     let (link, quote) = (PacketBuilder::ethernet2(ROUTER_MAC, INSIDE_MAC), &sent[14..14 + quote_len]);
@@ -81,8 +81,8 @@ fn address_bytes(address: IpAddr) -> Vec<u8> {
 fn ipv4_packet_without_df_is_fragmented_before_encapsulation() {
     for kind in ENCAPSULATIONS {
         let mut world = node_with_one_backend(kind, false);
-        // The values of the IPv4 fragment field stand for an unfragmented packet and for a first, a
-        // middle and a last fragment.
+        // Test four values of the IPv4 fragment field: an unfragmented packet, a first fragment, a
+        // middle fragment and a last fragment.
         for field in [0, 0x2000, 0x2000 | 185, 370] {
             let frame = with_ipv4_flags_and_offset(client_frame_with_ip_len(false, 1500), field);
             let sent =

@@ -18,9 +18,9 @@ impl FlowTable {
         self.entries.get_mut(id.0).state_version = version % STATE_VERSION_MODULUS;
     }
 
-    /// Applies a state change that the eBPF program made for a segment that arrived at `at`.
-    /// Returns `None` if `version` is not newer than the stored version, or if `bits` is not a
-    /// valid state.
+    /// Applies a state change from the eBPF program. `at` is the arrival time of the segment that
+    /// caused the change. Returns `None` if `version` is not newer than the stored version, or if
+    /// `bits` is not a valid state.
     ///
     /// # Panics
     /// The flow has been removed.
@@ -42,9 +42,9 @@ impl FlowTable {
         Some(self.set_state(id, after, ahead, idle.into(), at))
     }
 
-    /// Inserts another node's flow in the state `bits` ([`Flow::encoded_state`]), which arrived in the
-    /// synchronisation round `sync_round`. Neither of its keys may be in the table already. Returns
-    /// `None` if `bits` is not a valid state.
+    /// Inserts a flow that another node sent in the synchronisation round `sync_round`. Neither of
+    /// the flow's keys may be in the table already. `bits` is the flow's state
+    /// ([`Flow::encoded_state`]), and an invalid state returns `None`.
     ///
     /// # Errors
     /// The table is full and every flow in it is confirmed.
@@ -125,8 +125,8 @@ impl FlowTable {
 }
 
 impl Flow {
-    /// Returns whether another node's flow has the same backend, SNAT binding and state as this
-    /// one.
+    /// Returns whether this flow matches a flow from another node in backend, SNAT binding and
+    /// state.
     pub(crate) fn matches_backend_snat_and_state(&self, new: &NewFlow, bits: u8) -> bool {
         self.has_same_backend_and_snat(new) && self.tracking_state.to_bits() == bits
     }

@@ -54,8 +54,8 @@ impl Announcements {
         self.sent_count
     }
 
-    /// Applies the addresses of a new forwarding plan. In groups that are being announced, existing
-    /// addresses keep their schedule and new addresses start immediately.
+    /// Applies the addresses of a new forwarding plan. If a VIP group is already being announced,
+    /// its existing addresses keep their schedule. Its new addresses are announced immediately.
     pub fn set_addresses(
         &mut self,
         owned: Vec<OwnedAddress>,
@@ -112,8 +112,8 @@ impl Announcements {
         });
     }
 
-    /// Restarts the announcements on `port` as after a failover, because its MAC address has
-    /// changed.
+    /// Restarts the announcements on `port` because the interface's MAC address has changed. They
+    /// follow the same schedule as after a failover.
     pub fn restart_on_interface(&mut self, port: Port, now: BootTime) {
         let started = &self.groups_being_announced;
         for (group, lists) in self.addresses.iter().filter(|(group, _)| started.contains(group)) {
@@ -148,9 +148,9 @@ impl Announcements {
         }
     }
 
-    /// Passes the announcements that are due to `send`. While a group's lease is invalid, its
-    /// announcements are skipped but stay scheduled. They must resume if the lease is regained in
-    /// the same epoch, and the daemon does not request them again in that case.
+    /// Calls `send` for each announcement that is due. While a group's lease is invalid, the
+    /// group's announcements are skipped but stay scheduled. If the lease is regained in the same
+    /// epoch, they must resume without a new request from the daemon.
     pub fn send_due(
         &mut self,
         now: BootTime,

@@ -141,8 +141,9 @@ impl TxBatch {
             if self.frame_buffers.is_empty() {
                 continue;
             }
-            // SAFETY: the frame buffers point into the batch's buffer, which is not modified during
-            // the call, or into ring slots that are released only after the flush.
+            // SAFETY: each frame buffer points into the batch's buffer or into a ring slot. The
+            // batch's buffer is not modified during the call. Ring slots are released only after
+            // the flush.
             let sent = unsafe { socket.send(&self.frame_buffers) };
             flushed.sent_frames += sent.sent_frames;
             flushed.failed_frames += sent.failed_frames;

@@ -179,8 +179,8 @@ fn check_interface(link: &Link, snapshot: &NetworkSnapshot, findings: &mut Vec<P
 }
 
 /// Returns a warning if IP forwarding is enabled, because the kernel then forwards a second copy of
-/// each load-balanced packet. `why` is the reason why the tc filter that normally prevents this is
-/// not attached.
+/// each load-balanced packet. A tc filter normally prevents these copies. `why` explains why that
+/// filter is not attached.
 pub fn detect_double_forwarding(config: &AfPacketConfig, why: &str) -> Option<DuplicateKernelForwarding> {
     let settings = config.interfaces().flat_map(|name| FORWARDING_SYSCTLS.map(|setting| (name, setting)));
     let mut on = settings.filter_map(|(name, (family, scope, key))| {
@@ -198,8 +198,8 @@ const FORWARDING_SYSCTLS: [(&str, &str, &str); 3] =
     [("ipv4", "", "forwarding"), ("ipv6", "all", "forwarding"), ("ipv6", "", "force_forwarding")];
 
 /// The recommended file for persistent sysctl settings. systemd-sysctl(8) applies files in name
-/// order, and this name sorts after `99-sysctl.conf`. That file often links to `/etc/sysctl.conf`,
-/// where routers set `ip_forward=1`.
+/// order, so this file overrides `99-sysctl.conf`. On many systems `99-sysctl.conf` links to
+/// `/etc/sysctl.conf`, where routers set `ip_forward=1`.
 const RECOMMENDED_SYSCTL_FILE: &str = "/etc/sysctl.d/99-zz-komainu.conf";
 /// The largest neighbour table size to recommend. Networks rarely have more hosts, and each entry
 /// takes about 500 bytes of kernel memory.

@@ -22,7 +22,7 @@ use crate::plan::MAX_GROUPS;
 use crate::tables::ForwardingTables;
 
 /// Capacity of the command queue. Callers wait for their reply, so each caller has at most one
-/// command in it.
+/// queued command.
 pub const MAX_QUEUED_COMMANDS: usize = 64;
 
 /// A request that the engine thread executes between two batches of frames.
@@ -71,8 +71,8 @@ pub struct EngineThreadShared {
     /// The waker of the task that monitors the data path's health. It is woken after `alive` or
     /// `forwarding_error` has changed.
     pub health_change_waker: OnceLock<Waker>,
-    /// Explains why the tc filter that hides forwarded frames from the host's network stack is not
-    /// attached. It is `None` if there is no such problem.
+    /// A tc filter normally hides forwarded frames from the host's network stack. If attaching the
+    /// filter failed, this holds the reason.
     pub duplicate_forwarding_filter_error: ArcSwapOption<String>,
     /// Address conflicts: other hosts that have claimed our addresses.
     pub address_conflicts: ConflictLog,

@@ -93,9 +93,9 @@ impl FilterSpec {
         self.local_addresses.iter().copied()
     }
 
-    /// Generates the classic BPF filter. Set `via_punt_device` for the TAP device that delivers
-    /// punted frames, which are those that the eBPF program passes to user space. That device has
-    /// its own MAC address, so all punted frames look as if they were addressed to another host.
+    /// Generates the classic BPF filter. Set `via_punt_device` for the TAP device through which the
+    /// eBPF program passes frames to user space. That device has its own MAC address, so all of its
+    /// frames appear to be addressed to another host.
     pub fn to_bpf_program(&self, via_punt_device: bool) -> Vec<libc::sock_filter> {
         let mut p = ClassicBpfBuilder::default();
         if !self.accepts_frames {
@@ -155,8 +155,8 @@ impl FilterSpec {
         p.0
     }
 
-    /// Returns the filter's destination addresses and source addresses. `is` selects either the
-    /// IPv4 or the IPv6 addresses.
+    /// Returns the filter's destination addresses and source addresses. The predicate `is` selects
+    /// either IPv4 or IPv6.
     fn addresses_in_family(&self, is: fn(&IpAddr) -> bool) -> (Vec<IpAddr>, Vec<IpAddr>) {
         let of = |set: &BTreeSet<IpAddr>| set.iter().copied().filter(is).collect();
         (of(&self.destinations), of(&self.sources))
@@ -259,8 +259,8 @@ impl ClassicBpfBuilder {
         });
     }
 
-    /// Emits a conditional block. `body` runs if the result of comparing the accumulator with `k`
-    /// by `test` equals `wanted`, and is skipped otherwise.
+    /// Emits a conditional block. The jump condition `test` compares the accumulator with `k`.
+    /// `body` runs only if the result equals `wanted`.
     pub(super) fn emit_conditional_block(
         &mut self,
         test: u32,

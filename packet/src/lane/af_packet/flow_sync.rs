@@ -15,8 +15,8 @@ pub enum FlowSyncRequest {
     /// Applies flow updates from another node, and marks the flows with the number of the
     /// synchronisation round.
     ApplyUpdates(Vec<FlowUpdate>, u32, Sender<FlowImportCounts>),
-    /// Removes the flows of these VIP groups that are not marked with the given synchronisation
-    /// round, starting at the given position in the flow table.
+    /// Removes the flows of these VIP groups unless they are marked with the given synchronisation
+    /// round. The scan starts at the given position in the flow table.
     RemoveStaleFlows(Arc<[u32]>, u32, usize, Sender<Option<usize>>),
 }
 

@@ -14,9 +14,8 @@ use crate::time::BootTime;
 /// engine. All methods are called from the engine thread. Dropping the value detaches the eBPF
 /// program.
 pub trait EbpfFastPath: Send {
-    /// Returns the ifindex of the device on which user space receives the frames that the eBPF
-    /// program punts from the interface `port`. Returns `None` if they are received on that
-    /// interface itself.
+    /// Returns the ifindex of the device that carries punted frames from the interface `port` to
+    /// user space. Returns `None` if user space receives them directly on `port`.
     fn punt_device(&self, port: Port) -> Option<u32>;
 
     /// Sets the device through which local processes are reached ([`crate::lane::host`]). It is

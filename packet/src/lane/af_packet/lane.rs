@@ -73,7 +73,8 @@ pub struct AfPacketDataPath {
     last_counters: Mutex<Counters>,
     unrouted_packet_counter: UnroutedPacketCounter,
     flow_updates: FlowUpdateReceiver,
-    /// The routes from local processes into the data path, or the reason why they are unavailable.
+    /// The routes that direct traffic from local processes into the data path. An error explains
+    /// why the routes are unavailable.
     local_routes: Result<LocalRoutes, String>,
     /// The BPF map that contains the leases, if the kernel allows one.
     lease_map_fd: Option<OwnedFd>,
@@ -194,8 +195,8 @@ pub(crate) struct EbpfFastPathComponents {
 
 impl EbpfFastPathComponents {
     /// Returns the components for an `af_packet` data path without an eBPF fast path. The leases
-    /// are still stored in a BPF map if possible, because that is required to assign VIPs to the
-    /// host (local delivery).
+    /// are still stored in a BPF map if possible. Local delivery needs that map to assign VIPs to
+    /// the host.
     fn without_ebpf_fast_path() -> EbpfFastPathComponents {
         let created = LeaseMap::new().and_then(|map| Ok((map.fd().try_clone()?, map)));
         let (leases, lease_map) = match created {
@@ -213,7 +214,8 @@ impl EbpfFastPathComponents {
     }
 }
 
-/// Creates the TUN device to the host itself and starts the thread that manages its routes.
+/// Creates the TUN device that connects the data path to the host. Also starts the thread that
+/// manages the routes to this device.
 fn create_tun_device_and_routes(
     config: &AfPacketConfig,
     shared: &EngineThreadShared,
@@ -301,7 +303,8 @@ fn build_engine_thread(
     let hops = next_hops::NextHopResolver::new(snapshot, indices, host.is_some());
     if let Some(kernel) = &mut kernel {
         // Write the routes and neighbours to the eBPF maps now, without waiting for a netlink
-        // notification. If the neighbours are already resolved, none may arrive for a long time.
+        // notification. If the neighbours are already resolved, the next notification may take a
+        // long time.
         kernel.on_next_hops_changed(&engine, &hops, BootTime::now());
     }
     shared.iteration_started_at.store(BootTime::now().0, Ordering::Relaxed);

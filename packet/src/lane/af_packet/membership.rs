@@ -20,8 +20,8 @@ pub struct MulticastMemberships {
 }
 
 impl MulticastMemberships {
-    /// Joins the groups of `addresses`, which are pairs of interface index and address, and leaves
-    /// all other groups.
+    /// Joins the solicited-node multicast groups of `addresses`, and leaves all other groups. Each
+    /// item is a pair of an interface index and an address.
     ///
     /// Failures are only logged, because an address works without the membership unless a switch
     /// uses MLD snooping.

@@ -53,9 +53,9 @@ impl NeighbourQueue {
         self.queues_by_next_hop.is_empty()
     }
 
-    /// Returns whether a frame that the engine generated, and can retransmit, may be queued for
-    /// this next hop. Such frames may use only half of each queue limit, so that forwarded frames
-    /// still fit.
+    /// Returns whether the queue for this next hop can take a frame that the engine generated. The
+    /// engine can retransmit such frames. They may use only half of each queue limit, so that
+    /// forwarded frames still fit.
     pub fn has_spare_capacity(&self, port: Port, next_hop: IpAddr) -> bool {
         match self.queues_by_next_hop.get(&(port, next_hop)) {
             Some(hop) => hop.frames.len() < MAX_FRAMES_PER_HOP / 2,
@@ -95,8 +95,8 @@ impl NeighbourQueue {
         due
     }
 
-    /// Passes the frames of every next hop that `resolve` can now resolve to `each`, in their order
-    /// of arrival.
+    /// Calls `resolve` for every waiting next hop. If the hop now has a MAC address, its frames are
+    /// passed to `each` in order of arrival.
     pub fn release_resolved(
         &mut self,
         mut resolve: impl FnMut(Port, IpAddr) -> Option<[u8; 6]>,

@@ -10,12 +10,12 @@ use crate::netlink::{NetworkSnapshot, NextHopState};
 use crate::port::Port;
 use crate::time::BootTime;
 
-/// Number of entries in the direct-mapped next-hop cache, which replaces a longest-prefix match
-/// with one comparison. It must be a power of two, and is sized for the backends and gateways of a
-/// busy node.
+/// Number of entries in the direct-mapped next-hop cache. The cache replaces a longest-prefix match
+/// with one comparison. The number must be a power of two, and is sized for the backends and
+/// gateways of a busy node.
 const NEXT_HOP_CACHE_ENTRIES: usize = 1024;
-/// The next-hop cache is cleared at this interval, so that the kernel is asked again to confirm
-/// stale neighbours that are still in use.
+/// The next-hop cache is cleared at this interval. Any stale neighbour that is still in use is then
+/// reported to the kernel for confirmation again.
 const CACHE_CLEAR_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of stale neighbours queued for [`NextHopResolver::take_stale_neighbours`]. Any
 /// others are reported again within [`CACHE_CLEAR_INTERVAL`].

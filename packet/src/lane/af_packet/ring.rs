@@ -37,9 +37,9 @@ const _: () = assert!(RING_BLOCK_BYTES > MAX_PAGE_ALLOCATION_BYTES);
 pub const SLOTS_PER_BLOCK: usize = 127;
 /// The number of slots of [`SlotSize::Small`] in one block. Each one holds a jumbo frame.
 const SMALL_SLOTS_PER_BLOCK: usize = 4 * SLOTS_PER_BLOCK;
-/// The size of the socket's receive buffer, per slot of a ring with small slots. Frames that do not
-/// fit into a slot wait in that buffer. The kernel doubles this value, which leaves space for one
-/// large frame per slot plus overhead. Only waiting frames use memory.
+/// The socket's receive buffer gets this many bytes per ring slot when the ring has small slots.
+/// Oversized frames wait in that buffer, and only waiting frames use memory. The kernel doubles
+/// this value, which leaves space for one large frame per slot plus overhead.
 const RECEIVE_BUFFER_BYTES_PER_SLOT: usize = 128 << 10;
 /// Bytes reserved before the virtio-net header, so that a VLAN tag or an outer header can be added
 /// in place.
@@ -103,9 +103,9 @@ struct LargeFrames {
 }
 
 impl LargeFrames {
-    /// Reads the next queued frame, which has `len` bytes, and returns its offset. Returns `None` if
-    /// the frame cannot be read completely. It is removed from the queue in any case, so that the
-    /// queue stays in step with the ring.
+    /// Reads the next queued frame, which has `len` bytes, and returns its offset. Returns `None`
+    /// if the frame cannot be read completely. The frame always leaves the queue, so the queue
+    /// stays in step with the ring.
     fn receive(&mut self, len: usize) -> Option<usize> {
         let end = self.used + VNET_HDR_LEN + len.min(MAX_FRAME_LEN);
         if self.bytes.len() < end {

@@ -99,8 +99,7 @@ pub struct EngineThread {
 pub struct DataPathCounters {
     /// The number of frames that were longer than a ring slot.
     truncated_frames: u64,
-    /// The number of frames that earlier sockets, which are now closed, dropped because their
-    /// receive ring was full.
+    /// The number of frames that previous, now closed sockets lost to a full receive ring.
     rx_drops_of_closed_sockets: u64,
     /// The number of frames sent.
     sent_frames: u64,
@@ -243,8 +242,8 @@ impl EngineThread {
         }
         let revision = tables.revision();
         let before = Arc::clone(self.engine.forwarding_tables());
-        // Apply the eBPF program's pending flow events first. They refer to services and backends
-        // by numbers that a later forwarding plan may reassign.
+        // Apply the eBPF program's pending flow events first. The events identify services and
+        // backends by number, and a later forwarding plan may reassign those numbers.
         self.apply_flow_events(now);
         self.engine.swap_forwarding_tables(tables, now);
         if let Some(fast_path) = &mut self.fast_path {

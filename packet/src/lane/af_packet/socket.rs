@@ -33,8 +33,8 @@ pub struct SocketInterface<'a> {
     pub name: &'a str,
     /// The index of the interface on which frames are sent.
     pub send_ifindex: u32,
-    /// The index of the device on which frames are received: either the same interface, or the TAP
-    /// device through which the eBPF program passes frames to user space.
+    /// The index of the device on which frames are received. This is either the interface itself or
+    /// a TAP device. The eBPF program uses the TAP device to pass frames to user space.
     pub receive_ifindex: u32,
 }
 
@@ -43,8 +43,8 @@ pub struct SocketInterface<'a> {
 pub struct PacketSocket {
     interface_name: String,
     ifindex: u32,
-    /// Whether the socket receives from the TAP device through which the eBPF program passes frames
-    /// to user space, instead of from the interface itself.
+    /// Whether the socket receives from a TAP device instead of the interface itself. The eBPF
+    /// program uses that device to pass frames to user space.
     receives_from_tap_device: bool,
     ring: RxRing,
     send_batch: SendBatch,
@@ -167,7 +167,8 @@ impl PacketSocket {
         let mut outcome = SendResult::default();
         let mut rest = pieces;
         while !rest.is_empty() {
-            // SAFETY: `rest` is a suffix of `pieces`, for which the caller guarantees this.
+            // SAFETY: the caller guarantees that the buffers in `pieces` are valid, and `rest` is a
+            // suffix of `pieces`.
             match unsafe { self.send_batch.send(self.fd.as_fd(), rest) } {
                 Ok(n) => {
                     outcome.sent_frames += n;

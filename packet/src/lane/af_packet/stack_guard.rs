@@ -54,8 +54,8 @@ impl DuplicateForwardingFilter {
         snapshot: &NetworkSnapshot,
         interfaces: Vec<u32>,
     ) -> Result<(), String> {
-        // This filter lets packets pass if their destination is a VIP that is assigned to the host.
-        // A later tc filter drops them unless this node holds the lease.
+        // This filter passes packets for VIPs that are assigned to the host. A later tc filter
+        // drops those packets unless this node holds the lease.
         let assigned = snapshot.addresses.iter().map(|(_, address, _)| *address);
         let mut own: Vec<IpAddr> = assigned.chain(filter_spec.local_addresses()).collect();
         own.sort_unstable();
@@ -103,8 +103,8 @@ impl Drop for DuplicateForwardingFilter {
     }
 }
 
-/// Generates a filter that drops packets to the data path's addresses and backends' replies to
-/// clients. Packets to the host's addresses `own` always pass.
+/// Generates a filter that drops two kinds of packet: packets for the data path's addresses, and
+/// replies from backends to clients. Packets for the host's addresses (`own`) always pass.
 fn build_duplicate_forwarding_filter(filter_spec: &FilterSpec, own: &[IpAddr]) -> Vec<libc::sock_filter> {
     let mut p = ClassicBpfBuilder::default();
     p.ret_if_vlan_tagged(TC_ACTION_PASS);
