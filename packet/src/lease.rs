@@ -42,8 +42,8 @@ impl Lease {
     }
 }
 
-/// Holds one lease cell for each of [`MAX_GROUPS`] groups. Readers and the writer never block each
-/// other.
+/// Holds one lease entry for each of the [`MAX_GROUPS`] VIP groups. Readers and the writer never
+/// block each other.
 #[derive(Debug)]
 pub struct LeaseTable {
     lease_storage: LeaseStorage,
@@ -56,8 +56,8 @@ pub const WORDS_PER_LEASE: usize = 8;
 /// The lease of one VIP group, stored as atomic words. The eBPF program reads the same layout.
 pub type AtomicLeaseWords = [AtomicU64; WORDS_PER_LEASE];
 
-/// The indices of the words in a lease cell: the group ID plus 1 (0 if unused), the epoch, and the
-/// two deadlines in nanoseconds of `CLOCK_BOOTTIME`.
+/// The indices of the words in a lease entry. The words hold the group ID plus 1 (0 if unused), the
+/// epoch, and the two deadlines. The deadlines are in nanoseconds of `CLOCK_BOOTTIME`.
 const GROUP_ID_WORD_INDEX: usize = 0;
 const OWNERSHIP_EPOCH_WORD_INDEX: usize = 1;
 pub(crate) const ARP_REPLY_UNTIL_WORD_INDEX: usize = 2;
@@ -65,9 +65,9 @@ const FORWARD_UNTIL_WORD_INDEX: usize = 3;
 /// Index of the flag that [`LeaseTable::record_packet_without_lease`] sets.
 const PACKET_WITHOUT_LEASE_WORD_INDEX: usize = 4;
 
-/// Lease cells in memory that is shared with the eBPF program.
+/// The lease entries of all VIP groups, stored in memory that the eBPF program can also access.
 pub trait EbpfSharedLeaseMemory: std::fmt::Debug + Send + Sync {
-    /// Returns the cell at `index`, which must be below [`MAX_GROUPS`].
+    /// Returns the lease entry at `index`, which must be below [`MAX_GROUPS`].
     fn cell(&self, index: usize) -> &AtomicLeaseWords;
 }
 
@@ -124,8 +124,8 @@ impl LeaseTable {
     pub fn get(&self, group: u32) -> Lease {
         let cell = self.lease_words_for_group(group);
         let owner = u64::from(group) + 1;
-        // The group ID is checked before and after reading. If the cell belongs to another group at
-        // either point, the result permits nothing.
+        // Check the group ID before and after reading the lease. If either check finds another
+        // group's ID, return a lease that permits nothing.
         if cell[GROUP_ID_WORD_INDEX].load(Ordering::SeqCst) != owner {
             return Lease::default();
         }
@@ -137,14 +137,15 @@ impl LeaseTable {
         if cell[GROUP_ID_WORD_INDEX].load(Ordering::SeqCst) == owner { lease } else { Lease::default() }
     }
 
-    /// Records that a packet for `group` was dropped because this node has no lease, which means
-    /// that its sender still considers this node the owner. The eBPF program sets the same flag.
+    /// Records that this node dropped a packet for `group` because it has no lease. Such a packet
+    /// shows that the sender still considers this node the owner. The eBPF program sets the same
+    /// flag.
     pub fn record_packet_without_lease(&self, group: u32) {
         self.lease_words_for_group(group)[PACKET_WITHOUT_LEASE_WORD_INDEX].store(1, Ordering::Relaxed);
     }
 
-    /// Returns whether a packet for `group` has arrived without a lease since the previous call,
-    /// and clears the flag.
+    /// Returns and clears the flag for `group`. The flag is set if this node has received a packet
+    /// for the group while it had no lease.
     pub fn take_packet_without_lease_flag(&self, group: u32) -> bool {
         let word = &self.lease_words_for_group(group)[PACKET_WITHOUT_LEASE_WORD_INDEX];
         word.load(Ordering::Relaxed) != 0 && word.swap(0, Ordering::Relaxed) != 0

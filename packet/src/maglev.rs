@@ -22,9 +22,9 @@
 
 use crate::hash;
 
-/// The table sizes, as pairs of the maximum number of backends and a prime number of slots (at
-/// least 100 per backend). Like the hash, they must never change: a node with other sizes would
-/// move connections when it takes over.
+/// The Maglev table sizes. Each entry pairs a maximum number of backends with a prime number of
+/// slots (at least 100 per backend). The sizes and the hash must never change, or a failover
+/// between releases would move connections to other backends.
 ///
 /// There are few sizes because each step remaps nearly all slots. The steps are at most a factor of
 /// four because every packet reads a random slot, so smaller tables are faster. For 100 backends,
@@ -45,17 +45,17 @@ pub struct WeightedBackend {
     pub weight: u32,
 }
 
-/// A Maglev lookup table. It maps each slot to an index into the list of backends (members) that it
-/// was built from.
+/// A Maglev lookup table, built from a list of backends (members). Each slot holds an index into
+/// that list.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Maglev {
     slots: Box<[u16]>,
 }
 
 impl Maglev {
-    /// Builds the table for `members`, with the size that
-    /// [`size_for_backend_count`](Self::size_for_backend_count) selects for the members of non-zero
-    /// weight.
+    /// Builds the Maglev table for `members`.
+    /// [`size_for_backend_count`](Self::size_for_backend_count) selects the table size from the
+    /// number of members with non-zero weight.
     ///
     /// At most `u16::MAX` members are used. If two members have the same ID, the first one is used.
     pub fn new(seed: u32, members: &[WeightedBackend]) -> Maglev {
@@ -154,8 +154,8 @@ impl std::fmt::Debug for Maglev {
 struct BackendFillState {
     member_index: u16,
     weight: u32,
-    /// The credit with which the backend claims Maglev slots. It increases by the backend's
-    /// `weight` in each round, and each claimed slot subtracts the highest weight of any backend.
+    /// The backend's credit for claiming Maglev slots. Each round adds the backend's `weight` to
+    /// the credit. Claiming a slot costs as much as the highest backend weight.
     slot_claim_credit: u32,
     /// The next Maglev slot in the backend's permutation.
     next_slot: u32,
@@ -172,10 +172,11 @@ impl BackendFillState {
     }
 }
 
-/// Returns the initial fill state of the members with non-zero weight, sorted by ID.
+/// Returns the initial state for filling the Maglev table. It has one entry per backend with
+/// non-zero weight, sorted by ID.
 fn initial_backend_fill_states(size: u32, seed: u32, members: &[WeightedBackend]) -> Vec<BackendFillState> {
-    // Cap the weights to prevent overflow. Filling the table uses a counter per backend that stays
-    // below twice the highest weight.
+    // Cap the weights to prevent overflow. While the table is being filled, a backend's credit
+    // stays below twice the highest weight.
     const MAX_WEIGHT: u32 = u32::MAX / 4;
     let mut chosen: Vec<(u32, BackendFillState)> = members
         .iter()
@@ -288,8 +289,8 @@ mod tests {
 
     const EXPECTED_SLOTS: [u16; 13] = [0, 0, 2, 2, 1, 2, 2, 2, 1, 1, 2, 0, 1];
 
-    /// Measures the share of Maglev slots that change their backend although that backend was not
-    /// removed. Figure 12 of the paper reports a few per cent.
+    /// Removes one backend and measures how many Maglev slots of the other backends are reassigned.
+    /// Figure 12 of the paper reports a few per cent.
     #[test]
     fn removing_a_backend_moves_few_other_slots() {
         for (n, limit) in [(3, 0.03), (10, 0.03), (40, 0.03), (100, 0.02), (600, 0.03)] {

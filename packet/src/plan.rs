@@ -42,9 +42,9 @@ pub struct GroupPlan {
     pub name: String,
     /// Addresses on the service network that clients connect to.
     pub vips: Vec<IpAddr>,
-    /// Gateway addresses through which `nat-transparent` backends route their responses. Each is
-    /// served on the inside network that contains it, or on the service network if the node has no
-    /// inside interface.
+    /// Gateway addresses for the responses of `nat-transparent` backends. Each address is served on
+    /// the inside network that contains it. A node without an inside interface serves these
+    /// addresses on the service network.
     pub inside_vips: Vec<IpAddr>,
     /// Source addresses for `nat` services. They are served on the network that leads to the
     /// backends.
@@ -52,8 +52,8 @@ pub struct GroupPlan {
     /// Whether the group is active-active. If so, several nodes forward for it at once and each
     /// needs the others' tracked flows.
     pub all_active: bool,
-    /// Selects which traffic to the group's VIPs is delivered to the network stack of the owner
-    /// node. `None` disables local delivery.
+    /// Local delivery passes some traffic for the group's VIPs to the owner's own network stack.
+    /// This field selects that traffic. `None` disables local delivery.
     pub local_delivery: Option<LocalDelivery>,
 }
 
@@ -66,8 +66,8 @@ impl GroupPlan {
     }
 }
 
-/// Selects the traffic to a group's VIPs that is delivered to the owner's own network stack.
-/// Traffic that matches a load-balanced service is never included.
+/// Selects which of a VIP group's ports the owner's own network stack receives. Traffic that
+/// matches a load-balanced service is never included.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalDelivery {
     /// Whether all ports and protocols are delivered.
@@ -217,8 +217,8 @@ pub struct ServicePlan {
     /// The backends of both the current Maglev table and the base (previous) table.
     pub backends: Vec<BackendPlan>,
     /// Whether every packet needs a flow table lookup. Normally a packet needs one only if its
-    /// Maglev slot has changed its backend. The flag is set when the backends change again while
-    /// the previous Maglev table is still in use, because tracked flows may then exist in any slot.
+    /// Maglev slot was reassigned. A second backend change during a Maglev table transition sets
+    /// this flag, because tracked flows may then exist in any slot.
     pub always_look_up_flows: bool,
     /// Whether the Maglev table is built from backend addresses instead of backend IDs. If so,
     /// services with the same backend addresses get identical tables. The first value applies to
@@ -251,6 +251,6 @@ pub struct BackendPlan {
     /// policy applies.
     pub alive: bool,
     /// Whether the backend has been removed and is listed only for the base (previous) Maglev
-    /// table. It may be incompatible with the service's current settings.
+    /// table. Such a backend may be incompatible with the service's current settings.
     pub is_removed_from_config: bool,
 }

@@ -29,7 +29,7 @@ pub enum Port {
 
 impl Port {
     /// The maximum number of interfaces (ports) of a data path. It must be a power of two, because
-    /// the eBPF program uses it to mask port numbers.
+    /// the eBPF program derives a bit mask for interface numbers from it.
     pub const MAX_INTERFACES: usize = 8;
     /// Maximum number of inside networks.
     pub const MAX_INSIDE_NETWORKS: usize = Port::MAX_INTERFACES - 1;
@@ -50,7 +50,7 @@ impl Port {
         if self == Port::Service { "service" } else { "inside" }
     }
 
-    /// Returns the interfaces of a data path that has this number of inside networks.
+    /// Returns the service interface and the first `networks` inside interfaces.
     pub fn ports_for_inside_network_count(networks: usize) -> &'static [Port] {
         &Port::ALL[..=networks.min(Port::MAX_INSIDE_NETWORKS)]
     }
@@ -72,8 +72,8 @@ pub struct PortConfig {
 }
 
 impl PortConfig {
-    /// Returns the source address for packets that this machine originates on the interface: the
-    /// first address of the family that is not link-local.
+    /// Returns the source address for packets that this machine originates on the interface. This
+    /// is the interface's first address in the requested family, excluding link-local addresses.
     pub fn source_address(&self, v6: bool) -> Option<IpAddr> {
         select_source_address(&self.addresses, v6)
     }

@@ -1,4 +1,4 @@
-//! Maps a port to the smallest of several nested port ranges that contains it.
+//! Maps a port to the smallest range that contains it. Port ranges may be nested.
 
 use std::cmp::Reverse;
 
@@ -23,8 +23,8 @@ struct RangeBeingFlattened<T> {
 }
 
 impl<T: Copy> PortRanges<T> {
-    /// Flattens `ranges`. They must be disjoint, or nested where `may_nest(outer, inner)` allows
-    /// it.
+    /// Flattens `ranges`. Any two ranges must be disjoint or nested. Nesting is allowed only if
+    /// `may_nest(outer, inner)` returns true.
     ///
     /// # Errors
     /// Returns the values of two ranges that are equal, overlap partially, or must not be nested.
@@ -77,8 +77,7 @@ fn finish_ranges_ending_before<T: Copy>(
     }
 }
 
-/// Appends the ports of the range `open` that are not in `pieces` yet, up to but not including
-/// `end`.
+/// Appends the remaining ports of the range `open` to `pieces`. It stops before the port `end`.
 fn append_remaining_ports_of_range<T: Copy>(
     pieces: &mut Vec<(PortRange, T)>,
     open: &RangeBeingFlattened<T>,

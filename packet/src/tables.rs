@@ -56,7 +56,8 @@ pub struct ForwardingTables {
     owned_addresses: FastMap<IpAddr, AddressRoles>,
 }
 
-/// The group and roles of an address for which this node answers ARP and neighbour discovery.
+/// The VIP group and roles of an address. This node answers ARP and neighbour discovery for such
+/// addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressRoles {
     /// ID of the address's VIP group.
@@ -164,8 +165,8 @@ pub struct MaglevSlotBackends {
     /// The backend for new flows.
     pub current_backend: Option<u16>,
     /// The backend for flows that started before the Maglev table changed. It equals
-    /// `current_backend` if both tables agree on the slot. It is `None` if the base table was
-    /// empty, or if that backend is incompatible with the service's current settings.
+    /// `current_backend` if both tables agree on the slot. It is `None` if the previous table was
+    /// empty or its backend no longer fits the service's settings.
     pub previous_table_backend: Option<u16>,
 }
 
@@ -203,8 +204,8 @@ impl Service {
         self.client_filter.is_some() || self.client_rate_limit > 0 || self.persistence.is_some()
     }
 
-    /// Returns whether the engine closes both ends of the connections to a dead backend without
-    /// waiting for a packet.
+    /// Returns whether the engine resets connections as soon as their backend dies. If so, it
+    /// closes both ends without waiting for another packet.
     pub(crate) fn resets_dead_backend_connections_eagerly(&self) -> bool {
         self.protocol == Protocol::Tcp
             && self.dead_backend_policy == DeadBackendPolicy::Reset
@@ -272,9 +273,9 @@ impl Service {
         self.current_maglev_table.maglev.slot_for_hash(hash)
     }
 
-    /// Returns whether a flow of this service may have a different backend than a Maglev lookup
-    /// would select. This happens after the backends have changed, with a scheduler that is not
-    /// hash-based, and with source IP persistence.
+    /// Returns whether a flow's backend may differ from the result of a Maglev lookup. There are
+    /// three possible causes: a recent backend change, a scheduler that is not hash-based, and
+    /// source IP persistence.
     pub(crate) fn may_deviate_from_maglev(&self) -> bool {
         self.previous_maglev_table.is_some() || !self.scheduler.is_hash_based() || self.persistence.is_some()
     }
@@ -382,8 +383,8 @@ impl ForwardingTables {
         self.vip_port_ranges.get(&(vip, protocol))?.find(port)
     }
 
-    /// Returns the indices of the `nat-transparent` service and backend that respond from this
-    /// address and port.
+    /// Looks up the source address and port of a response from a `nat-transparent` backend. Returns
+    /// the indices of the service and the backend.
     #[inline]
     pub fn find_transparent_nat_backend(
         &self,
@@ -403,8 +404,8 @@ impl ForwardingTables {
         self.vip_port_ranges.get(&(vip, protocol)).map_or(&[], PortRanges::flattened_ranges)
     }
 
-    /// Returns the port ranges from which a backend responds for `nat-transparent` port-range
-    /// services, each with the indices of service and backend.
+    /// Returns the source port ranges of a backend's responses. Each range comes with the indices
+    /// of its service and backend. Only `nat-transparent` port-range services have such ranges.
     pub(crate) fn backend_port_ranges(
         &self,
         address: IpAddr,
@@ -587,8 +588,9 @@ impl ForwardingTables {
                 Protocol::Tcp => plan.tcp_idle_timeout,
                 Protocol::Udp => plan.udp_idle_timeout,
             },
-            // Client rules, rate limits and persistence also require tracking, because that makes
-            // the eBPF program pass each flow's first packet to the engine, which applies them.
+            // Client rules, rate limits and persistence also require tracking. Only the engine
+            // applies these features, and tracking makes the eBPF program pass each flow's first
+            // packet to the engine.
             tracks_all_flows: stateful
                 || tracking_requested
                 || plan.persistence.is_some()
@@ -778,8 +780,9 @@ impl ForwardingTables {
         Ok(())
     }
 
-    /// Registers the addresses and ports that removed backends respond from, because these backends
-    /// may still have flows. An address and port that another backend uses is skipped.
+    /// Registers the addresses and ports of removed backends, because their remaining flows may
+    /// still receive responses. An entry is skipped if another backend uses the same address and
+    /// port.
     fn register_removed_backends(&mut self) {
         let mut gone = Vec::new();
         for (index, service) in (0..).zip(&self.services) {
@@ -809,7 +812,8 @@ impl AddressRoles {
         addresses: impl Fn(Port) -> Option<&'a [(IpAddr, u8)]>,
     ) -> Option<Port> {
         let inside = || Port::ALL.into_iter().skip(1).filter(|port| addresses(*port).is_some());
-        // Returns the length of the interface's longest network prefix that contains the address.
+        // Returns the longest prefix length among the interface's networks that contain the
+        // address.
         let prefix = |port: &Port| {
             let containing = addresses(*port)?.iter().filter(|&&(own, len)| is_in_network(own, len, address));
             containing.map(|(_, len)| *len).max()
@@ -821,8 +825,8 @@ impl AddressRoles {
             _ if self.is_vip => {
                 inside().filter(|port| prefix(port).is_some()).max_by_key(prefix).or(Some(Port::Service))
             }
-            // If the node has only one inside interface, answer for an inside VIP there, even while
-            // that interface has no IP address.
+            // If the node has only one inside interface, answer for inside VIPs on that interface.
+            // This applies even while the interface has no IP address.
             (Some(only), None) if self.is_inside_vip => Some(only),
             _ if self.is_inside_vip => inside().filter(|port| prefix(port).is_some()).max_by_key(prefix),
             _ => {
@@ -885,7 +889,8 @@ fn maglev_members(
     members
 }
 
-/// Returns the Maglev table for `members`, reusing one from `known` if it has the same members.
+/// Returns the Maglev table for `members`. A table from `known` is reused if that table has the
+/// same members.
 fn build_or_reuse_maglev_table(
     members: Vec<WeightedBackend>,
     known: &[&Arc<MaglevTableWithBackends>],

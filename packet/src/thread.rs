@@ -12,8 +12,8 @@ const FORWARDING_THREAD_NICE: i32 = -10;
 /// even on a busy machine (sched(7)).
 const TIME_SLICE_NS: u64 = 100_000;
 
-/// Lowers the wake-up latency of the calling thread. It does not become a real-time thread, because
-/// during a flood it must not starve the heartbeat thread or the operator's shell.
+/// Lowers the wake-up latency of the calling thread. The thread does not get real-time priority,
+/// because a flood could then starve the heartbeat thread or the operator's shell.
 ///
 /// # Errors
 /// `EPERM` without `CAP_SYS_NICE`. The thread then keeps its normal priority.

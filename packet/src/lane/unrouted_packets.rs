@@ -1,6 +1,6 @@
-//! Counts the packets that the kernel dropped because IP forwarding is disabled. Such packets come
-//! from backends that use an inside VIP as their gateway for traffic other than responses to
-//! clients.
+//! Counts the packets that the kernel dropped because IP forwarding is disabled. Backends use a VIP
+//! on an inside network as their gateway. The drops occur when a backend sends that gateway
+//! anything other than responses to clients.
 //!
 //! The data path does not see these drops, so it reads the kernel's counters (`ipInAddrErrors` and
 //! `ipv6IfStatsInAddrErrors`, RFC 4293). Those counters are meaningless while the kernel also
@@ -9,7 +9,8 @@
 use std::fs::read_to_string;
 use std::sync::{Mutex, PoisonError};
 
-/// Counts unrouted packets since its creation, in the calling thread's network namespace.
+/// A counter of the packets that the kernel could not route. It starts at zero and covers the
+/// calling thread's network namespace.
 #[derive(Debug)]
 pub(super) struct UnroutedPacketCounter(Mutex<UnroutedDropTotals>);
 

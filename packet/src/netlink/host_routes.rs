@@ -24,8 +24,8 @@ use super::wire::{OWN_ROUTE_PROTOCOL, RequestSocket};
 
 /// `RT_TABLE_LOCAL`.
 const LOCAL_ROUTE_TABLE_ID: u8 = 255;
-/// The routing table for sockets with a firewall mark. Its rule has the priority
-/// `FWMARK_RULE_PRIORITY`, which comes before the administrator's rules.
+/// The routing table for sockets with a firewall mark. The rule that selects this table has the
+/// priority `FWMARK_RULE_PRIORITY`. It is evaluated before the administrator's rules.
 const FWMARK_ROUTE_TABLE: u32 = 10_799;
 const FWMARK_RULE_PRIORITY: u32 = 107;
 /// The `rp_filter` value for loose mode, which accepts a return route through any interface (RFC
@@ -52,8 +52,8 @@ impl HostRoutes {
         Ok(HostRoutes { socket: RequestSocket::new()?, ifindex: index })
     }
 
-    /// Configures the TUN device to accept packets from any source address, including the host's
-    /// own, and packets for backends on loopback addresses. Only the engine writes to the device.
+    /// Configures the TUN device to accept any source address, including the host's own, and to
+    /// accept packets for backends on loopback addresses. Only the engine writes to the device.
     /// Call this before the device is up.
     ///
     /// During a handover, this host still receives packets through the device after the route back
@@ -185,9 +185,9 @@ impl HostRoutes {
         let route = self.route_message(address, source, LOCAL_ROUTE_TABLE_ID);
         self.socket.request(RouteNetlinkMessage::NewRoute(route), replace)?;
         if address.is_ipv6() {
-            // Invalidate the IPv6 routes that existing sockets have cached, by adding and removing
-            // a route in the main table. A socket keeps its cached route until the table that it
-            // came from changes (`fib6_update_sernum`).
+            // Add and remove a route in the main table to invalidate the sockets' cached IPv6
+            // routes. A socket keeps a cached route until that route's table changes
+            // (`fib6_update_sernum`).
             let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
             let touch = self.route_message(address, source, RouteHeader::RT_TABLE_MAIN);
             if self.socket.request(RouteNetlinkMessage::NewRoute(touch.clone()), create).is_ok() {
@@ -206,9 +206,10 @@ impl HostRoutes {
         self.socket.request(RouteNetlinkMessage::DelRoute(route), NLM_F_REQUEST | NLM_F_ACK)
     }
 
-    /// Routes all packets with this firewall mark through the device. It adds a rule for the mark
-    /// (ip-rule(8)) and a table with one default route, which disappears with the device. The
-    /// routes from [`HostRoutes::add`] take precedence, but point to the same device.
+    /// Routes all packets with this firewall mark through the device, using a policy rule
+    /// (ip-rule(8)) and a separate table. The table's only entry is a default route, which
+    /// disappears with the device. The routes from [`HostRoutes::add`] take precedence, but point
+    /// to the same device.
     ///
     /// # Errors
     /// The kernel rejects the IPv4 route or rule. IPv6 errors are ignored, because IPv6 may be

@@ -47,8 +47,8 @@ pub use self::xdp_features::{XdpFeatures, xdp_features};
 
 use self::wire::{NetlinkChange, RequestSocket};
 
-/// Capacity of the queue of neighbour resolution requests, each of which takes a few microseconds.
-/// A longer backlog indicates a scan of unused addresses. Dropped requests are repeated later.
+/// Capacity of the queue of neighbour resolution requests. Each request takes a few microseconds,
+/// so a longer backlog indicates a scan of unused addresses. Dropped requests are repeated later.
 const MAX_QUEUED_REQUESTS: usize = 1024;
 /// Maximum number of notifications read before a snapshot is published, so that a storm of changes
 /// does not starve readers.
@@ -56,7 +56,8 @@ const MAX_CHANGES_PER_SNAPSHOT: usize = 4096;
 /// Minimum interval between two dumps of links, addresses and routes, so that a burst from a
 /// routing daemon causes only a few dumps.
 const MIN_DUMP_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval of the full resynchronisation, which covers notifications that were lost unnoticed.
+/// Interval between full dumps of the kernel's tables. They recover any changes whose notifications
+/// were silently lost.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before a failed dump is retried.
 const DUMP_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -223,8 +224,8 @@ pub fn read_snapshot_once() -> io::Result<NetworkSnapshot> {
     })
 }
 
-/// Reads the default routes of the main table. For a multipath route, a path through an interface
-/// for which `prefer` is true is selected.
+/// Reads the default routes of the main table. For a multipath route, it selects a path whose
+/// interface satisfies `prefer`.
 ///
 /// # Errors
 /// A netlink socket could not be opened, or the dump failed.
@@ -258,9 +259,9 @@ impl Drop for ClearAliveFlagOnDrop {
 impl NetlinkThread {
     fn run(mut self) {
         let _guard = ClearAliveFlagOnDrop(Arc::clone(&self.shared_state));
-        // Give this thread the same priority as the engine thread, because the first replies to
-        // clients after a failover wait for its neighbour resolution. A failure is ignored, because
-        // the engine thread has already logged the same failure.
+        // Give this thread the same priority as the engine thread. After a failover, the first
+        // replies to clients must wait until this thread has resolved their next hops. Ignore a
+        // failure, because the engine thread has already logged it.
         let _ = crate::thread::raise_thread_priority();
         let start = Instant::now();
         let (mut reread, mut resync) = (false, false);
@@ -365,8 +366,8 @@ impl NetlinkThread {
         let routes = self.request_socket.routes(|index| ours.contains(&index))?;
         self.next_snapshot.routes =
             Arc::new(Routes::preferring_data_path_interfaces(routes, |index| ours.contains(&index)));
-        // An interface may have reappeared with a new ifindex. Read the neighbours again, because
-        // those with the new ifindex have been ignored until now.
+        // An interface may have reappeared with a new ifindex. Its neighbours have been ignored
+        // until now, so read the neighbour table again.
         if before != ours {
             self.read_neighbours()?;
         }

@@ -28,9 +28,9 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::proxy_address::is_proxy_address;
 use super::wire::RequestSocket;
 
-/// The routing protocol number of the proxy routes and rules, which `ip route` and `ip rule` show
-/// as `proto 108`. The engine ignores routes with the protocol number of [`super::host_routes`]. It
-/// needs the routes to other balancers' proxies, so those have a different number.
+/// The routing protocol number of the proxy routes and rules (`proto 108` in `ip route` and `ip
+/// rule`). It differs from the number in [`super::host_routes`], because the engine ignores routes
+/// with that number. The engine needs to see the routes to other balancers' proxies.
 const PROXY_ROUTE_PROTOCOL: u8 = 108;
 /// The routing table of group 0. The tables of the other groups follow it.
 const FIRST_GROUP_ROUTE_TABLE_ID: u32 = 10_800;
@@ -51,13 +51,13 @@ const REMOVE_FLAGS: u16 = NLM_F_REQUEST | NLM_F_ACK;
 pub enum ProxyReplyRoute {
     /// The replies go to the local engine, through the TUN device with this index.
     LocalEngine(u32),
-    /// The HTTP proxy's replies are routed over the service network to the node that owns this VIP.
+    /// The HTTP proxy's replies go to the owner of this VIP. They travel over the service network.
     VipOwner(IpAddr),
-    /// The HTTP proxy's replies are routed over an inside network to the node that owns the VIP.
-    /// The fields are the interface index and the VIP.
+    /// The HTTP proxy's replies go to the owner of the VIP. They travel over an inside network. The
+    /// fields are the interface index and the VIP.
     InsideVipOwner(u32, IpAddr),
-    /// The HTTP proxy's replies are routed to the local engine through its TUN device. If the
-    /// daemon exits and the device disappears, they are routed to the node that owns the VIP.
+    /// The HTTP proxy's replies go through the TUN device to the local engine. If the daemon exits,
+    /// the device disappears. The replies then go to the owner of the VIP.
     LocalEngineOrVipOwner(u32, IpAddr),
 }
 
@@ -82,8 +82,8 @@ impl ProxyRoutes {
         Ok(ProxyRoutes { socket: kernel, service_ifindex: link.index })
     }
 
-    /// Adds the proxy's address for `group` to this host, and a rule that sends packets from that
-    /// address to the group's routing table. It is idempotent.
+    /// Adds the proxy's address for `group` to this host. Also adds a rule that selects the group's
+    /// routing table for packets with this source address. The call is idempotent.
     ///
     /// # Errors
     /// The kernel rejects a request.
@@ -97,7 +97,7 @@ impl ProxyRoutes {
         .map(drop)
     }
 
-    /// Sets the route for the replies that the proxy at `address` sends for `group`.
+    /// Sets the reply route for `group`. `address` is the address of the group's proxy.
     ///
     /// # Errors
     /// The kernel rejects a request.
@@ -117,9 +117,10 @@ impl ProxyRoutes {
         }
     }
 
-    /// Restores any missing address, rule or route from [`ProxyRoutes::add_address_and_rule`],
-    /// [`ProxyRoutes::set_reply_route`] and [`ProxyRoutes::add_peer_proxy_route`], without changing
-    /// existing ones. Returns whether anything was missing.
+    /// Restores any missing address, rule or route, and returns whether anything was missing.
+    /// Existing entries are not changed. This covers the entries that
+    /// [`ProxyRoutes::add_address_and_rule`], [`ProxyRoutes::set_reply_route`] and
+    /// [`ProxyRoutes::add_peer_proxy_route`] create.
     ///
     /// # Errors
     /// The kernel rejects a request.

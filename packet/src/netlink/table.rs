@@ -135,9 +135,9 @@ impl Routes {
         table
     }
 
-    /// Builds a routing table that prefers the data path's interfaces, for which `ours` returns
-    /// true. Among routes to the same network, a route through such an interface wins regardless of
-    /// the metric. Otherwise a default route on a management network could prevent all replies to
+    /// Builds a routing table that prefers the data path's interfaces, as identified by `ours`. A
+    /// route through such an interface beats other routes to the same network, regardless of the
+    /// metric. Otherwise a default route on a management network could prevent all replies to
     /// clients.
     pub fn preferring_data_path_interfaces(routes: Vec<Route>, ours: impl Fn(u32) -> bool) -> Routes {
         let is_usable = |route: &Route| match route.via {
@@ -261,8 +261,8 @@ impl NetworkSnapshot {
         !everywhere && self.addresses.iter().any(|(_, own, _)| *own == address)
     }
 
-    /// Selects this host's source address for packets to `to`. It prefers the address with the most
-    /// specific network that contains `to`, and otherwise the first address of `interface`. Proxy
+    /// Selects this host's source address for packets to `to`. It picks the address whose network
+    /// is the longest match for `to`, and falls back to the first address of `interface`. Proxy
     /// addresses and `excluded` addresses are never selected.
     pub fn source_address_for(
         &self,

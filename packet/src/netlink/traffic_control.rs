@@ -1,7 +1,7 @@
 //! Attaches BPF programs as direct-action filters of the `clsact` qdisc (tc-bpf(8)). The main eBPF
-//! program is attached this way only on kernels without tcx links (before Linux 6.6). The fencing
-//! programs for locally delivered VIPs always use `clsact`. So does the classic BPF filter that
-//! hides forwarded frames from the host's network stack.
+//! program uses `clsact` only on kernels without tcx links (before Linux 6.6). The fencing programs
+//! for local VIPs always use it, as does the classic BPF filter that hides forwarded frames from
+//! the host.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -82,9 +82,9 @@ fn attach_with_priority(
     let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
     match kernel.request(RouteNetlinkMessage::NewQueueDiscipline(qdisc.clone()), create) {
         Err(e) if e.raw_os_error() != Some(libc::EEXIST) => return Err(e),
-        // A qdisc already exists. Check that it is `clsact`, because the older `ingress` qdisc has
-        // the same handle and would run an egress filter on received frames. The kernel rejects
-        // this change request if the kind differs.
+        // A qdisc already exists, so check that it is `clsact`. The older `ingress` qdisc has the
+        // same handle and would run an egress filter on received frames. The kernel rejects this
+        // request if the existing qdisc is not `clsact`.
         Err(_) if direction == Direction::Egress => kernel
             .request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), NLM_F_REQUEST | NLM_F_ACK)
             .map_err(|_| {
@@ -119,8 +119,8 @@ fn attach_with_priority(
     kernel.request(RouteNetlinkMessage::NewTrafficFilter(filter), replace)
 }
 
-/// Removes our ingress filter. The qdisc stays, because other programs may have filters on it, and
-/// it has no effect without any.
+/// Removes our ingress filter. The qdisc stays, because other programs may have filters on it. A
+/// qdisc without filters has no effect.
 ///
 /// # Errors
 /// The filter does not exist, or the kernel rejects the request.

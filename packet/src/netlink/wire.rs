@@ -34,16 +34,16 @@ const RECEIVE_BUFFER_LEN: usize = 64 * 1024;
 /// Timeout for the kernel's response. The kernel responds from memory, so a timeout means that the
 /// socket is broken.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of attempts at a netlink dump that is interrupted by concurrent changes. The last
-/// result is used even if it was interrupted, because the notification of the change triggers
-/// another dump.
+/// Maximum number of attempts at a netlink dump, which concurrent changes can interrupt. The result
+/// of the last attempt is used even if it was interrupted. The kernel's notification of the change
+/// then triggers another dump.
 const MAX_DUMP_ATTEMPTS: usize = 4;
 
 /// A change that the kernel has reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NetlinkChange {
-    /// A link has changed. Routes may have changed too, because the kernel does not report IPv4
-    /// routes that disappear with their link.
+    /// A link has changed, and routes may have changed too. The kernel sends no notification when
+    /// it removes IPv4 routes together with their link.
     Links,
     /// An address was added or removed.
     Addresses,
@@ -166,8 +166,8 @@ impl RequestSocket {
         })
     }
 
-    /// Returns the IPv4 and IPv6 routes of the main table. For a multipath route, a path through an
-    /// interface for which `prefer` is true is selected.
+    /// Returns the IPv4 and IPv6 routes of the main table. For a multipath route, it selects a path
+    /// whose interface satisfies `prefer`.
     ///
     /// # Errors
     /// The kernel rejects the request or does not respond.

@@ -19,14 +19,14 @@ use crate::wire::{NetworkLayer, arp, dissect, ndp, proto};
 
 /// Maximum number of addresses per probe. Further addresses are ignored.
 pub const MAX_PROBED_ADDRESSES: usize = 1024;
-/// Number of ARP requests or neighbour solicitations per address, in case one is lost. The wait for
-/// responses is equally long after each attempt.
+/// Number of ARP requests or neighbour solicitations per address, in case one is lost. Each attempt
+/// waits the same time for responses.
 const REQUESTS_PER_ADDRESS: u32 = 4;
 /// Number of frames sent without a pause, small enough to fit into a send queue.
 const FRAMES_PER_BURST: usize = 64;
 const BURST_PAUSE: Duration = Duration::from_millis(2);
-/// Maximum number of old frames discarded from each socket before a probe. It exceeds what the
-/// receive buffer holds.
+/// Maximum number of old frames that are discarded from each socket before a probe. The limit is
+/// larger than the capacity of the receive buffer.
 const MAX_STALE_FRAMES_TO_DISCARD: usize = 16_384;
 /// Size of the receive buffer for one frame. ARP and neighbour discovery messages are shorter than
 /// this.
@@ -37,7 +37,8 @@ const MAX_FRAME_LEN: usize = 512;
 pub struct ArpNdpProbeResult {
     /// Whether the gateway responded.
     pub gateway_responded: bool,
-    /// A probed address that another host answered for or announced, with that host's MAC address.
+    /// An address conflict: the probed address and the MAC address of the other host. That host
+    /// either answered for the address or announced it.
     pub conflicting_address: Option<(IpAddr, Mac)>,
 }
 
@@ -63,9 +64,9 @@ impl ArpNdpProber {
         Ok(ArpNdpProber { ifindex, sockets })
     }
 
-    /// Probes for `gateway` and `addresses` from the MAC address `own`, and collects responses for
-    /// `timeout` (longer with hundreds of addresses). Late responses to an earlier probe also
-    /// count, so slow hosts are detected by the next probe.
+    /// Probes for `gateway` and `addresses`, using `own` as the source MAC address. It collects
+    /// responses for `timeout`, or longer if there are hundreds of addresses. Late responses to an
+    /// earlier probe also count, so the next probe detects slow hosts.
     ///
     /// # Errors
     /// The interface is missing or down.
@@ -85,9 +86,9 @@ impl ArpNdpProber {
         })
     }
 
-    /// Resolves at most [`MAX_PROBED_ADDRESSES`] `addresses` to MAC addresses, sending from `own`.
-    /// Returns once all are resolved, or after `timeout` (longer with hundreds of addresses).
-    /// Frames received before the call are ignored.
+    /// Resolves up to [`MAX_PROBED_ADDRESSES`] of `addresses`, using `own` as the source MAC
+    /// address. It waits for all responses, but at most for `timeout` (longer with hundreds of
+    /// addresses). Frames received before the call are ignored.
     ///
     /// # Errors
     /// The interface is missing or down.
@@ -226,8 +227,8 @@ fn open_probe_socket(ifindex: i32, ethertype: i32) -> io::Result<OwnedFd> {
         let mut program = neighbour_advert_filter();
         let head = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
         set_socket_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &head)?;
-        // Join the all-nodes multicast group, to which hosts send their responses to a probe. A
-        // host with IPv6 disabled has not joined it already.
+        // Join the all-nodes multicast group, because hosts send their probe responses to it. If
+        // IPv6 is disabled on this host, the kernel does not join the group by itself.
         let mut group = [0; 8];
         group[..6].copy_from_slice(&ndp::multicast_mac(ndp::ALL_NODES_MULTICAST));
         let request = libc::packet_mreq {
@@ -246,9 +247,8 @@ fn open_probe_socket(ifindex: i32, ethertype: i32) -> io::Result<OwnedFd> {
     if r < 0 { Err(io::Error::last_os_error()) } else { Ok(fd) }
 }
 
-/// Returns a classic BPF filter that accepts only neighbour advertisements (ICMPv6 type 136). It
-/// rejects packets with extension headers, which a careful host would not accept for neighbour
-/// discovery.
+/// Returns a classic BPF filter that accepts only neighbour advertisements (ICMPv6 type 136). Like
+/// a strict host, the filter rejects advertisements that have extension headers.
 fn neighbour_advert_filter() -> [libc::sock_filter; 6] {
     const NEXT_HEADER_OFFSET: u32 = 14 + 6;
     const ICMPV6_TYPE_OFFSET: u32 = 14 + 40;

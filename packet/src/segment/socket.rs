@@ -21,13 +21,13 @@ pub const MAX_PAYLOAD_LEN: usize = 1500 - LENGTH_PREFIX_LEN;
 const LENGTH_PREFIX_LEN: usize = 2;
 /// Locally administered multicast address. Only hosts that have joined it receive the frames.
 const MULTICAST_MAC: Mac = [0x03, 0x4b, 0x6f, 0x6d, 0x61, 0x69];
-/// How long frames are sent to the peer by unicast after the last frame was received from it.
+/// After a frame arrives from the peer, the socket sends by unicast for this long.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between attempts to bind to a missing interface.
 const REBIND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A layer-2 datagram socket on one interface, which may be temporarily missing. All methods are
-/// thread-safe and non-blocking.
+/// A layer-2 datagram socket on one interface. The interface may be temporarily missing. All
+/// methods are thread-safe and non-blocking.
 #[derive(Debug)]
 pub struct SegmentSocket {
     fd: OwnedFd,

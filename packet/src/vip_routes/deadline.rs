@@ -1,4 +1,4 @@
-//! The expiry time of the VIP routes. The daemon stores it in shared memory, where its monitor
+//! The expiry time of the VIP routes. The daemon writes this time to shared memory, and the monitor
 //! process reads it.
 //!
 //! The data path compares its lease with the clock for every packet, but a route exists until it is

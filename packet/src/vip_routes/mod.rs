@@ -1,5 +1,5 @@
-//! Announces VIPs as routes. The VIPs of the groups whose lease this node holds are kept in a
-//! routing table that the local routing daemon reads.
+//! Announces VIPs as routes. While this node holds a group's lease, it keeps the group's VIPs in a
+//! routing table. The local routing daemon reads that table.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -40,8 +40,8 @@ const MAX_ROUTE_REWRITES_PER_INTERVAL: usize = 256;
 /// Minimum interval between two reconciliations of the routes. It applies when a lease is about to
 /// expire and may still be renewed.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(2);
-/// How long the monitor process waits after a lease has expired, so that a running daemon can
-/// withdraw its routes itself.
+/// How long the monitor process waits after a lease has expired. The delay gives a running daemon
+/// time to withdraw the routes first.
 const MONITOR_GRACE_PERIOD: Duration = Duration::from_millis(10);
 /// The monitor process's polling interval while there are no VIP routes.
 const MONITOR_IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,8 +87,8 @@ struct RouteThreadShared {
     groups_to_announce: Mutex<Arc<Vec<AnnouncedGroup>>>,
     /// The IDs of the VIP groups whose routes are withdrawn although this node holds their lease.
     withdrawn_groups: Mutex<BTreeSet<u32>>,
-    /// Whether any VIP route is installed. If so, each lease renewal must also extend the deadline
-    /// at which the monitor process withdraws the routes.
+    /// Whether any VIP route is installed. If so, each lease renewal must also extend the routes'
+    /// deadline. The monitor process withdraws the routes at that deadline.
     has_routes: AtomicBool,
     route_deadline: Arc<SharedVipRouteDeadline>,
     route_failure: Mutex<Option<RouteFailure>>,
@@ -96,9 +96,9 @@ struct RouteThreadShared {
 }
 
 impl VipRoutes {
-    /// Starts the thread in the caller's network namespace. It first removes the routes that an
-    /// earlier process left behind. `device` is the index of the TUN device that the routes point
-    /// to, or the reason why there is no such device.
+    /// Starts the thread in the caller's network namespace, and first removes any routes left by an
+    /// earlier process. `device` is the index of the TUN device that the routes point to. If there
+    /// is no such device, `device` holds the reason.
     ///
     /// # Errors
     /// The netlink socket or the thread could not be created.
@@ -206,7 +206,7 @@ struct RouteThread {
     announced_groups: BTreeSet<u32>,
     /// Whether this node is the only forwarder of at least one VIP group that it announces.
     is_sole_announcer: bool,
-    /// How many times the monitor process had withdrawn the routes at the last check.
+    /// The monitor process's count of route withdrawals, as read at the last check.
     last_withdrawal_count: u64,
     next_route_refresh_at: BootTime,
 }

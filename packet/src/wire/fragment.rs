@@ -10,7 +10,7 @@ const IPV4_DONT_FRAGMENT: u16 = 0x4000;
 const IPV4_MORE_FRAGMENTS: u16 = 0x2000;
 const IPV4_OPTION_END: u8 = 0;
 const IPV4_OPTION_NOOP: u8 = 1;
-/// The bit of an IPv4 option's type that requests a copy of the option in every fragment.
+/// The "copied" flag in an IPv4 option's type. If it is set, every fragment must carry the option.
 const IPV4_OPTION_COPIED: u8 = 0x80;
 const IPV6_PAYLOAD_LEN_OFFSET: usize = 4;
 const IPV6_NEXT_HEADER_OFFSET: usize = 6;
@@ -62,8 +62,8 @@ fn split_fragment_payload(data: &[u8], capacity: usize) -> impl Iterator<Item = 
     data.chunks(len).enumerate().map(move |(n, part)| (n * len, part, (n + 1) * len >= data.len()))
 }
 
-/// Replaces the IPv4 options that belong only in the first fragment with "no operation", so that
-/// the header keeps its length.
+/// Overwrites IPv4 options with "no operation" if they belong only in the first fragment. The
+/// header keeps its length.
 fn erase_first_fragment_only_options(header: &mut [u8]) {
     let mut at = ipv4::MIN_HEADER_LEN;
     loop {

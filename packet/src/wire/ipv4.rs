@@ -52,8 +52,8 @@ impl<T: AsRef<[u8]>> Packet<T> {
         Ok(packet)
     }
 
-    /// Wraps a packet of which only the header must be complete, such as one quoted in an ICMP
-    /// error. The total length may exceed the buffer.
+    /// Wraps a packet that may be truncated after its header, such as the quote in an ICMP error.
+    /// The total length field may exceed the buffer's length.
     ///
     /// # Errors
     /// `Truncated`, `BadVersion`, `BadHeaderLength`.

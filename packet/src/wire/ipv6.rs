@@ -8,9 +8,9 @@ use super::proto;
 
 /// Length of the fixed IPv6 header.
 pub const HEADER_LEN: usize = 40;
-/// Maximum number of extension headers that are parsed. RFC 8200 §4.1 defines six types, each
-/// allowed once, and destination options twice. A longer chain only serves to hide the L4 header or
-/// to waste CPU time.
+/// Maximum number of extension headers that are parsed. RFC 8200 §4.1 defines six types and allows
+/// each once, except that destination options may appear twice. A longer chain only serves to hide
+/// the L4 header or to waste CPU time.
 pub const MAX_EXTENSION_HEADERS: usize = 8;
 /// Length of the fragment header.
 pub const FRAGMENT_HEADER_LEN: usize = 8;
@@ -46,8 +46,8 @@ impl<T: AsRef<[u8]>> Packet<T> {
         Ok(packet)
     }
 
-    /// Wraps a packet of which only the fixed header must be complete, such as one quoted in an
-    /// ICMP error.
+    /// Wraps a packet that may be truncated after its fixed header, such as the quote in an ICMP
+    /// error.
     ///
     /// # Errors
     /// `Truncated`, `BadVersion`.

@@ -23,8 +23,8 @@ pub enum Malformed {
     /// The packet has more IPv6 extension headers than
     /// [`MAX_EXTENSION_HEADERS`](super::ipv6::MAX_EXTENSION_HEADERS).
     TooManyExtensions,
-    /// The packet has an IPv4 source route option or an IPv6 routing header with segments left, so
-    /// its destination is not the final one.
+    /// The packet's destination address is not its final destination. The packet has an IPv4 source
+    /// route option, or an IPv6 routing header with segments left.
     SourceRouted,
     /// An IPv6 jumbogram (RFC 2675).
     Jumbogram,

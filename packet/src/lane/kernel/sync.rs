@@ -30,16 +30,15 @@ use crate::netlink;
 use crate::port::{Port, PortConfig};
 use crate::time::BootTime;
 
-/// Interval at which every backend's next hop is looked up, so that the kernel keeps its neighbour
-/// entry fresh. The kernel does not see the forwarded traffic, so it cannot tell that the entry is
-/// in use. It probes a neighbour at most every 15 to 45 s (`base_reachable_time_ms`).
+/// Interval between lookups of every backend's next hop. The lookups keep the kernel's neighbour
+/// entries fresh, because the kernel does not see the forwarded traffic that uses them. The kernel
+/// probes a neighbour at most every 15 to 45 s (`base_reachable_time_ms`).
 const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of backends looked up in one batch. Each takes tens of nanoseconds.
 const BACKEND_LOOKUPS_PER_BATCH: usize = 2000;
-/// Maximum number of directly connected clients whose stale neighbour entries are refreshed per
-/// [`NEIGHBOUR_REFRESH_INTERVAL`]. Backends and gateways do not count towards this limit. Clients
-/// are refreshed only while replies are being forwarded, which causes a few ARP requests per
-/// second.
+/// Maximum number of stale neighbour entries that are refreshed per [`NEIGHBOUR_REFRESH_INTERVAL`].
+/// The limit applies to directly connected clients, not to backends or gateways. Clients are
+/// refreshed only while replies are being forwarded, at a cost of a few ARP requests per second.
 const MAX_CLIENT_NEIGHBOUR_PROBES: usize = 32;
 
 /// Polling interval while the flow table grows.
@@ -62,22 +61,23 @@ pub struct FastPathSync {
     attach_mode: Arc<Mutex<String>>,
     netlink: netlink::NetlinkHandle,
     fib: FibWriter,
-    /// The backends of the active forwarding plan: number, destination, and the next hop that was
-    /// last written.
+    /// The backends of the active forwarding plan. Each entry has the backend's index, its
+    /// destination, and its next hop as last written to the BPF maps.
     backends: Vec<(u32, BackendDestination, Hop)>,
     /// The network of each backend, which determines its SNAT addresses.
     backend_locations: Vec<Option<BackendLocation>>,
-    /// The engine's tables from which the active forwarding plan was written to the BPF maps.
+    /// A snapshot of the engine's tables. The forwarding plan in the BPF maps was built from this
+    /// snapshot.
     installed_plan_snapshot: Option<PlanSnapshot>,
-    /// For each index in the backend array, a generation counter that changes when the index is
-    /// reused for another backend. The traffic counters at that index must then be reset.
+    /// A generation counter for each index in the backend array. The generation changes when
+    /// another backend reuses the index. The traffic counters at that index must then be reset.
     backend_index_reuse_generations: HashMap<u32, u32>,
-    /// Whether the forwarding plan must be written again, because interface addresses or backend
-    /// networks that it depends on have changed.
+    /// Whether the forwarding plan must be written to the BPF maps again. This is necessary after a
+    /// change to the interface addresses or backend networks that the plan uses.
     forwarding_plan_needs_rewrite: bool,
     /// Whether a backend in the BPF maps may have a reduced MTU.
     has_reduced_tunnel_mtus: bool,
-    /// The host's addresses from which the BPF map `local` was last written.
+    /// The host's addresses at the time of the last update of the BPF map `local`.
     local_addresses: Arc<Vec<(u32, IpAddr, u8)>>,
     backend_refresh_cursor: usize,
     stale_neighbour_cursor: usize,
@@ -179,8 +179,8 @@ impl FastPathSync {
         }
     }
 
-    /// Copies the path MTUs that the engine has learned, so that the eBPF program punts the packets
-    /// that do not fit into their tunnel.
+    /// Copies the engine's learned path MTUs to the BPF maps. The eBPF program then passes a packet
+    /// to user space if the packet is too large for its tunnel.
     fn write_tunnel_mtus(&mut self, engine: &Engine) {
         let had_narrow_tunnels =
             std::mem::replace(&mut self.has_reduced_tunnel_mtus, engine.has_reduced_tunnel_mtus());
@@ -209,9 +209,8 @@ impl FastPathSync {
 
     fn write_plan(&mut self, engine: &Engine, hops: &NextHopResolver) -> Result<(), super::error::EbpfError> {
         let snapshot = PlanSnapshot::from_engine(engine);
-        // Reset the traffic counters of backend indexes that have been reused for different
-        // backends. This is safe, because the eBPF program uses these indexes only after it has
-        // switched to the new configuration.
+        // Reset the traffic counters when a different backend reuses an index. This is safe,
+        // because the eBPF program does not use that index until the new configuration is active.
         for (number, _) in snapshot.backends() {
             let generation = engine.backend_state_generation(number);
             if self.backend_index_reuse_generations.insert(number, generation) != Some(generation) {

@@ -261,8 +261,8 @@ pub struct MappedArray<T> {
     entry_type: PhantomData<fn() -> T>,
 }
 
-// SAFETY: all access goes through atomic words, or through raw pointers whose users are responsible
-// for their safety.
+// SAFETY: all access goes through atomic words or raw pointers. Code that uses a raw pointer is
+// responsible for the safety of that access.
 unsafe impl<T> Send for MappedArray<T> {}
 // SAFETY: as above.
 unsafe impl<T> Sync for MappedArray<T> {}
@@ -396,9 +396,8 @@ impl<T> Drop for MappedArray<T> {
     }
 }
 
-/// Inserts a map into a map of maps. The kernel returns only after all eBPF program runs that
-/// started earlier have finished (`maybe_wait_bpf_programs`), so this call also waits for an RCU
-/// grace period.
+/// Inserts a map into a map of maps. This call also waits for an RCU grace period, because the
+/// kernel first lets running eBPF programs finish (`maybe_wait_bpf_programs`).
 pub(crate) fn insert_inner_map(outer: &OwnedFd, at: u32, map: &OwnedFd) -> io::Result<()> {
     let fd: RawFd = map.as_raw_fd();
     update_map_entry(outer.as_fd(), &at, &fd, 0)

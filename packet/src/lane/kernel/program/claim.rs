@@ -1,5 +1,5 @@
 //! Records which interfaces belong to a running daemon. A pinned link alone does not show whether
-//! its process is still alive.
+//! the daemon that created it is still alive.
 //!
 //! The daemon binds one abstract Unix socket (unix(7)) for each interface. Abstract names belong to
 //! the network namespace, like interfaces, and are visible from every PID and mount namespace. They
@@ -33,8 +33,8 @@ impl InterfaceClaim {
     }
 }
 
-/// Returns the interfaces in the calling thread's network namespace that running processes have
-/// claimed.
+/// Returns the interfaces that running processes have claimed. Only the calling thread's network
+/// namespace is searched.
 ///
 /// # Errors
 /// `/proc` cannot be read.

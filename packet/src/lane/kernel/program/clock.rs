@@ -1,20 +1,22 @@
-//! Determines the maximum age of a cached clock reading in the eBPF program's lease check.
-//! `packet/bpf/clock.h` has the safety argument.
+//! Determines how long the eBPF program may cache a clock reading for its lease check.
+//! `packet/bpf/clock.h` explains why this is safe.
 
 use std::fs;
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_getres};
 
-/// The first Linux version in which another CPU updates jiffies if the responsible CPU stalls. On
-/// older kernels a cached reading can be arbitrarily old.
+/// One CPU updates jiffies. From this Linux version on, another CPU takes over if that CPU stalls.
+/// On older kernels, a cached clock reading can be arbitrarily old.
 const MIN_KERNEL_WITH_JIFFIES_FAILOVER: (u32, u32) = (5, 18);
-/// If the CPU that updates jiffies stalls, another CPU takes over within this many timer ticks: one
-/// to start counting, five that see no update, and one as a margin for late ticks.
+/// If the CPU that updates jiffies stalls, another CPU takes over within this many timer ticks. The
+/// other CPU starts counting in the first tick and then waits five ticks for an update. The last
+/// tick is a margin for timer delays.
 const MAX_JIFFIES_STALL_TICKS: u32 = 7;
 
-/// Returns the maximum age in nanoseconds of a clock reading while jiffies have not advanced.
-/// Returns 0, which disables caching, if the kernel guarantees no such bound.
+/// Returns the longest time for which jiffies can stay unchanged, in nanoseconds. This bounds the
+/// age of a cached clock reading. If the kernel guarantees no bound, the result is 0 and caching is
+/// disabled.
 pub(crate) fn max_clock_age_ns() -> u64 {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     // Tickless (`nohz_full`) CPUs cannot take over the update of jiffies. The file does not exist

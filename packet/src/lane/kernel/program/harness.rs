@@ -25,8 +25,8 @@ pub struct EbpfTestHarness {
     _idle_attachment: Option<IdleInterfaceAttachment>,
 }
 
-/// Keeps a program attached to an idle interface in a private network namespace, to speed up test
-/// runs.
+/// Speeds up `BPF_PROG_TEST_RUN` by keeping a program attached to an idle interface. The interface
+/// is in a private network namespace.
 ///
 /// For each repeated test run, the kernel adds the program to the XDP dispatcher and removes it
 /// again, and waits for a grace period each time (`bpf_prog_change_xdp`). That takes about 18 ms,
@@ -112,8 +112,8 @@ impl EbpfTestHarness {
         sys::test_run(self.program(name)?, frame, None, repeat, 0)
     }
 
-    /// Sets up a benchmark. The helper eBPF program `vary` will generate the packets that `bench`
-    /// describes and pass them to `program`.
+    /// Sets up a benchmark of `program`. The helper eBPF program `vary` will generate its input
+    /// packets according to `bench`.
     ///
     /// # Errors
     /// The bpf(2) call failed.

@@ -122,8 +122,8 @@ impl BpfLink {
 
     /// Returns whether the kernel supports links for `point`, without attaching anything.
     pub fn is_supported(program: BorrowedFd<'_>, point: AttachPoint) -> bool {
-        // No interface has index 0. If the kernel gets as far as looking for it, it supports this
-        // kind of link.
+        // No interface has index 0, so this call always fails. The error `ENODEV` shows that the
+        // kernel supports this kind of link.
         let outcome = BpfLink::create(program, 0, point);
         outcome.is_err_and(|e| e.raw_os_error() == Some(libc::ENODEV))
     }

@@ -31,8 +31,9 @@ pub struct LoadedEbpfProgram {
 }
 
 impl LoadedEbpfProgram {
-    /// Loads the eBPF program for `hook` with maps of the given sizes, without attaching it. Until
-    /// it has ports and a forwarding plan, the program passes every frame to the host.
+    /// Loads the eBPF program for `hook` without attaching it. `sizes` sets the capacities of its
+    /// maps. The program passes every frame to the host until its interfaces and forwarding plan
+    /// are configured.
     ///
     /// # Errors
     /// The kernel rejects the program or a map. The error includes the verifier's reason.
@@ -145,10 +146,10 @@ impl LoadedEbpfProgram {
         program.fd().map(AsFd::as_fd).map_err(io::Error::other)
     }
 
-    /// Runs the eBPF program `repeat` times on `frame` without transmitting anything. The result
-    /// includes the mean run time. The frame appears to arrive on the interface with index 1 in the
-    /// caller's namespace, so tests assign that index to the port under test. `context` is a
-    /// `struct xdp_md` or a `struct __sk_buff`.
+    /// Runs the eBPF program `repeat` times on `frame` without transmitting anything, and measures
+    /// the mean run time. The frame appears to arrive on interface 1 of the caller's namespace, so
+    /// tests give that index to the interface under test. `context` is a `struct xdp_md` or a
+    /// `struct __sk_buff`.
     ///
     /// # Errors
     /// `BPF_PROG_TEST_RUN` failed, with `EINVAL` if the frame is shorter than an Ethernet header.

@@ -85,8 +85,8 @@ fn escape_for_bpffs(interface: &str) -> String {
     interface.replace('.', "+")
 }
 
-/// Returns the pinned BPF links of all interfaces in this network namespace that belong to no
-/// running process.
+/// Returns the abandoned BPF links in this network namespace. A pinned link is abandoned if no
+/// running process has claimed its interface.
 ///
 /// # Errors
 /// The pins or the claims cannot be read.
@@ -95,9 +95,8 @@ pub fn abandoned_pins() -> io::Result<Vec<PathBuf>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         pinned => pinned?.collect::<io::Result<Vec<_>>>()?,
     };
-    // List the pinned links first and the interfaces in use second. A daemon claims an interface
-    // before it pins a link for it, so this order never mistakes the link of a starting daemon for
-    // an abandoned one.
+    // List the pinned links before the claimed interfaces. A daemon claims an interface before it
+    // pins a link. With this order, the link of a starting daemon never appears abandoned.
     let claimed: Vec<String> =
         claimed_interfaces()?.iter().map(|interface| escape_for_bpffs(interface)).collect();
     let is_abandoned = |pin: &PathBuf| {
@@ -151,9 +150,9 @@ pub fn remove_empty_directories(directory: &Path) {
     let _ = std::fs::remove_dir(PIN_ROOT);
 }
 
-/// Removes every pinned BPF link whose interface no longer exists, in all network namespaces. They
-/// are left over when a namespace is deleted without stopping its node. Removing them frees the
-/// eBPF program and its maps.
+/// Removes the pinned BPF links of deleted interfaces, in all network namespaces. Such links remain
+/// if a namespace is deleted before its node has been stopped. Removing them frees the eBPF program
+/// and its maps.
 pub fn remove_defunct_links() {
     let Ok(directories) = std::fs::read_dir(PIN_ROOT) else { return };
     for directory in directories.flatten() {

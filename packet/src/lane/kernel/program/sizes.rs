@@ -8,9 +8,9 @@ pub struct MapCapacities {
     pub max_flows: u32,
     /// The initial capacity of the flow table.
     pub initial_flows: u32,
-    /// The capacity of the flow table after its first growth, or 0 to allocate nothing in advance.
-    /// This memory is allocated at startup and can hold all half-open flows, so a SYN flood causes
-    /// no allocation.
+    /// The capacity of the flow table after it first grows, or 0 to allocate nothing in advance.
+    /// The memory for this capacity is allocated at startup. It can hold all half-open flows, so a
+    /// SYN flood causes no allocation.
     pub preallocated_flows: u32,
     /// The maximum number of routes.
     pub max_routes: u32,
@@ -30,17 +30,15 @@ impl Default for MapCapacities {
     }
 }
 
-/// The maximum number of memory blocks for Maglev tables. Together the blocks hold 128 million
-/// slots, and the largest supported configuration needs a fifth of them. That need doubles while
-/// services keep their previous Maglev tables, and doubles again while a new configuration is being
-/// written.
+/// The maximum number of memory blocks for Maglev tables (128 million slots in total). The largest
+/// supported configuration needs a fifth of these slots. Usage doubles while services keep their
+/// previous tables, and doubles again during a configuration update.
 pub(crate) const MAX_MAGLEV_BLOCKS: u32 = 2048;
 
-/// The maximum number of memory blocks for VIP hash tables, which hold a million buckets in total.
-/// A configuration needs two to four buckets for each service, address and `nat-transparent`
-/// backend.
+/// The maximum number of memory blocks for VIP hash tables (a million buckets in total). Each
+/// service, address and `nat-transparent` backend needs two to four buckets.
 pub(crate) const MAX_VIP_BLOCKS: u32 = 1024;
 
-/// Maximum number of the host's own addresses in each of the BPF maps `host` and `local`. Beyond
-/// that, replies to the host take the slow path.
+/// The BPF maps `host` and `local` each hold at most this many of the host's own addresses. If the
+/// host has more addresses, replies to the host take the slow path.
 pub(crate) const MAX_HOST_ADDRESSES: u32 = 4096;
