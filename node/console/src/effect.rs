@@ -239,7 +239,8 @@ impl ActionEffect {
         }
     }
 
-    /// Returns the effect of setting the state of every backend with this address.
+    /// Returns the effect of changing the administrative state of a machine's backends. `address`
+    /// identifies the machine.
     fn for_machine_admin_state_change(
         status: &StatusResponse,
         address: IpAddr,
@@ -412,7 +413,8 @@ fn describe_closed_connections(service: &ServiceStatus, flows: u64) -> String {
 }
 
 impl ConsoleState {
-    /// Makes a dry run of the configuration after `change` has modified a service's backends.
+    /// Applies `change` to a service's backends, and submits the resulting configuration as a dry
+    /// run.
     async fn dry_run_backend_change(
         &self,
         visitor: &LoggedInUser,

@@ -34,8 +34,7 @@ pub(super) const MAX_EDITOR_TEXT_BYTES: usize = 2 << 20;
 const MAX_EDITOR_FORM_BYTES: usize = 3 * MAX_EDITOR_TEXT_BYTES;
 /// The maximum number of fields in one form. The service form has about 80.
 const MAX_FIELDS: usize = 256;
-/// The maximum number of requests with a large form that are handled at a time. Further requests
-/// wait.
+/// The maximum number of large forms that the console handles at a time. Further requests wait.
 pub(super) const MAX_CONCURRENT_LARGE_FORMS: usize = 2;
 /// The maximum number of bytes of an oversized body that are read and discarded. A browser shows
 /// the error page only if it could send the whole body.
@@ -153,8 +152,8 @@ pub(super) async fn read_form(request: Request, limit: usize) -> Result<(FormFie
 async fn read_body(body: Body, limit: usize) -> Result<Vec<u8>, Response> {
     let (mut bytes, mut length) = (Vec::new(), 0);
     let mut chunks = body.into_data_stream();
-    // An oversized body is read and discarded, up to a limit. Only pages that accept large forms
-    // get the high limit, and they require at least the `operator` role.
+    // Read and discard an oversized body, up to a limit. The limit is high only on pages that
+    // accept large forms. Those pages require at least the `operator` role.
     let most_read = if limit > MAX_SMALL_FORM_BYTES { MAX_DISCARDED_BODY_BYTES } else { 4 * limit };
     while length <= most_read {
         let Some(chunk) = chunks.next().await else { break };

@@ -12,7 +12,7 @@ use komainu_proto::admin::{BackendStatus, ServiceStatus, StatusResponse};
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples in an hour.
 const SAMPLES_PER_HOUR: usize = 360;
-/// The number of samples that are averaged into one point of the day graph (5 minutes).
+/// The number of samples per point of the 24-hour graph. Each point is the average of 5 minutes.
 const SAMPLES_PER_DAY_GRAPH_POINT: usize = 30;
 /// The number of points in the 24-hour graph.
 const POINTS_PER_DAY: usize = 288;
@@ -96,7 +96,8 @@ impl TimeSeriesStore {
         let mut before = std::mem::take(&mut *all);
         let whole = status.services.iter().map(|service| (service, "", service.backends.as_slice()));
         let own = |service: &ServiceStatus, backend: &str, mut totals: TrafficCounters| {
-            // Responses that the proxy generated count for the service, but for no backend.
+            // Add the proxy's own responses to the service's totals. They do not belong to any
+            // backend.
             for http in service.http.iter().filter(|_| backend.is_empty()) {
                 totals.new_connections += http.answers_1xx
                     + http.answers_2xx

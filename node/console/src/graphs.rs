@@ -1,4 +1,4 @@
-//! The graphs of a service or backend, as a part of a page that refreshes automatically.
+//! Renders the graphs of a service or backend. This section of the page refreshes automatically.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::page::{ErrorPage, LoggedInUser, encode_query};
 #[derive(Template)]
 #[template(path = "graphs.html")]
 struct GraphsTemplate {
-    /// The URL query that shows the same page with the graphs of the last hour.
+    /// The URL query that switches this page to the graphs of the last hour.
     last_hour_query: String,
     shows_last_day: bool,
     graphs: Vec<Graph>,

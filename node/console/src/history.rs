@@ -241,9 +241,9 @@ impl ConsoleState {
         call!(self, visitor, export, ExportRequest { revision }).await
     }
 
-    /// Returns the number and the configuration of a revision, for editing. The configuration omits
-    /// password hashes and the backends' administrative states, so applying it does not change
-    /// their stored values.
+    /// Returns a revision's number and its configuration for the editor. The configuration omits
+    /// password hashes and the backends' administrative states. Applying the configuration
+    /// therefore leaves those values unchanged.
     pub(super) async fn editable_config(
         &self,
         visitor: &LoggedInUser,

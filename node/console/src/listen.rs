@@ -22,8 +22,8 @@ use tokio_rustls::TlsAcceptor;
 /// The maximum number of concurrent connections. An open page uses one or two, and each needs about
 /// 50 KiB.
 const MAX_CONNECTIONS: usize = 2048;
-/// Divide the process's file descriptor limit by this number to get the most file descriptors that
-/// the console may use.
+/// The console may use only a fraction of the process's file descriptor limit. This is the divisor
+/// of that fraction.
 const CONSOLE_FD_LIMIT_DIVISOR: u64 = 4;
 /// The maximum number of connections from one address. Many browsers may share an address.
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 1200;

@@ -8,7 +8,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A user name is locked out for a client address after this many failed logins from that address.
+/// The number of failed logins that triggers a lockout for one pair of user name and client
+/// address.
 const MAX_FAILED_LOGINS_PER_USER: u32 = 10;
 /// A client address is locked out after this many failed logins, counted across all user names.
 const MAX_FAILURES_PER_ADDRESS: u32 = 50;

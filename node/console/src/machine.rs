@@ -26,7 +26,8 @@ struct MachinePage {
     address: String,
     /// The administrative state of the machine's backends. It is empty if their states differ.
     admin_state: &'static str,
-    /// The hidden field that identifies the machine in the forms that set its state.
+    /// The hidden form field that identifies the machine. The forms that change the administrative
+    /// state include this field.
     hidden_fields: [(&'static str, String); 1],
     live_fragment: AutoRefreshFragment,
 }

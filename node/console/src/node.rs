@@ -19,8 +19,8 @@ use crate::page::{
     self, ErrorPage, LoggedInUser, PageLayout, format_bytes, format_grouped_digits, format_time_to_second,
 };
 
-/// The refresh interval of the node page in seconds. It is long because each refresh makes the node
-/// measure its traffic.
+/// The refresh interval of the node page in seconds. The interval is long, because the node
+/// measures its traffic on every refresh.
 const REFRESH_INTERVAL_S: u32 = 10;
 
 #[derive(Template)]

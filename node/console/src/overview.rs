@@ -35,7 +35,7 @@ const MAX_LISTED_BACKENDS: usize = 60;
 const MAX_LISTED_CERTIFICATES: usize = 10;
 /// The maximum number of problems that are listed below the overall health.
 const MAX_LISTED_PROBLEMS: usize = 12;
-/// The code of the warning that a service has a host name without a certificate.
+/// The warning code for a host name that has no certificate.
 const MISSING_CERTIFICATE_WARNING_CODE: &str = "certificate_missing";
 
 #[derive(Template)]
@@ -59,7 +59,7 @@ struct OverviewFragment {
     is_operator: bool,
     groups: Vec<GroupRow>,
     nodes: Vec<NodeRow>,
-    /// The text that the user searched for, if it is the IP address of a backend.
+    /// The search text. It is set only if the user searched for a backend's IP address.
     machine: Option<String>,
     services: Vec<ServiceView>,
     certificates: Vec<CertificateRow>,
@@ -74,12 +74,13 @@ struct GroupRow {
     owner: Option<String>,
     standby: String,
     can_switch_over: bool,
-    /// A description of the group's local delivery, if it has any.
+    /// Describes which traffic of the VIP group goes to programs on the balancer itself. It is
+    /// `None` if no traffic does.
     local_delivery: Option<String>,
     tracked_checks: Vec<TrackedCheckRow>,
 }
 
-/// The state of a tracked check on one balancer.
+/// The state of one check that a VIP group tracks, as seen on one balancer.
 struct TrackedCheckRow {
     name: String,
     node: String,
@@ -290,8 +291,8 @@ impl OverviewFragment {
 }
 
 impl ServiceView {
-    /// Formats a service with at most `most` backends, those with problems first. If `config` is
-    /// `None`, the summary of the service's settings is empty.
+    /// Formats a service for display. The view lists at most `most` backends and prefers those with
+    /// problems. If `config` is `None`, the summary of the service's settings is empty.
     pub(super) fn new(service: &ServiceStatus, config: Option<&domain::Service>, most: usize) -> ServiceView {
         let shares = backend_traffic_shares(service);
         let mut backends: Vec<BackendRow> = service

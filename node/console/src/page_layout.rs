@@ -7,7 +7,7 @@ use crate::console_state::ConsoleState;
 use crate::page::{LoggedInUser, PageLayout};
 use crate::pending::PendingChange;
 
-/// Wraps the HTML of the banner for a pending change, so that it refreshes automatically.
+/// Wraps the HTML of the pending-change banner in an auto-refreshing fragment.
 pub(super) fn auto_refresh_banner(html: String) -> AutoRefreshFragment {
     AutoRefreshFragment::new("banner", "/pending", &[], html)
 }

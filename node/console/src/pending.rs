@@ -13,8 +13,8 @@ use komainu_view::render::time;
 
 /// The maximum number of failures that the banner lists.
 const MAX_LISTED_FAILURES: usize = 5;
-/// The extra time in milliseconds that the cluster needs after a configuration change to start new
-/// health checks and replicate their results.
+/// A time margin in milliseconds. After a configuration change, the cluster needs this time to
+/// start new health checks and replicate their results.
 const HEALTH_CHECK_STARTUP_MARGIN_MS: u64 = 2_000;
 
 /// The banner with the countdown and the buttons *Confirm* and *Roll back*.
@@ -26,8 +26,8 @@ pub(super) struct PendingChange {
     pub(super) services: Vec<String>,
     left_ms: u64,
     failures: Vec<String>,
-    /// Whether health checks of a changed service are still pending. This is the case while a
-    /// backend's health is unknown, or may date from before the configuration change.
+    /// Whether a changed service is still waiting for health check results. This is true while a
+    /// backend's health is unknown or may predate the configuration change.
     is_checking: bool,
     /// The CSRF token of a user who may confirm or roll back.
     csrf: Option<String>,
@@ -87,8 +87,9 @@ fn changed_services(previous: &Document, current: &Document) -> Vec<String> {
     names
 }
 
-/// Returns how long the new or changed health checks need to mark a dead backend down, which takes
-/// `fall` failures. Until then, a backend may be up only because it passed the old health check.
+/// Returns how long the new or changed health checks need to detect a dead backend. Detection takes
+/// `fall` failed checks. Until then, a backend's `up` state may still come from the old health
+/// check.
 fn failure_detection_time_ms(previous: &Document, current: &Document) -> u64 {
     let previous: HashMap<&str, &Service> = previous.services.iter().map(|s| (s.name.as_str(), s)).collect();
     let checked = current.services.iter().filter(|service| service.health.kind != CheckType::None);
@@ -123,9 +124,9 @@ fn describe_missing_backends(state: &State, service: &ServiceStatus) -> Option<S
     Some(format!("{} has no available backend: {reason}", service.name))
 }
 
-/// Describes why a service is failing after a configuration change. Some backends were already down
-/// before the change, and others, such as database replicas, are expected to be down. They are
-/// reported only if no other backend is available.
+/// Describes why a service is failing after a configuration change. A backend is ignored if it was
+/// already down or is expected to be down, like a database replica. Such a backend is reported only
+/// if the service has no available backend.
 fn describe_service_failure(
     status: &StatusResponse,
     service: &ServiceStatus,
@@ -174,9 +175,9 @@ mod tests {
         backend = [{ name = "be1", address = "192.0.2.11", port = 8080, weight = 1 }]
     "#;
 
-    /// Applies a configuration change that replaces the text `from` with `to` in
-    /// [`TEST_CONFIG_TOML`]. Returns the confirmation banner as it appears `elapsed_ms` later,
-    /// while the backend is still up.
+    /// Applies [`TEST_CONFIG_TOML`], and then applies it again with the text `from` replaced by
+    /// `to`. Returns the confirmation banner `elapsed_ms` after the change. The backend is still up
+    /// at that time.
     fn banner_after_config_change(from: &str, to: &str, elapsed_ms: u64) -> String {
         const CONFIRM_TIMEOUT_MS: u64 = 120_000;
         let mut state = State::default();

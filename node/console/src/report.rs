@@ -34,7 +34,8 @@ const PERIOD_CHOICES: [(u64, &str); 5] =
 const DEFAULT_PERIOD_HOURS: u64 = 24;
 /// The maximum number of rows in each table.
 const MAX_TABLE_ROWS: usize = 100;
-/// The maximum number of client-facing outages that the summary lists, newest first.
+/// The maximum number of outages in the summary. The summary lists only outages that affected
+/// clients, newest first.
 const MAX_LISTED_OUTAGES: usize = 10;
 
 #[derive(Template)]

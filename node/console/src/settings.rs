@@ -6,8 +6,8 @@ use komainu_proto::domain::{HealthCheck, Http, Mode, Service};
 /// The maximum number of host names or paths that a summary lists.
 const MAX_LISTED_HOSTS_OR_PATHS: usize = 8;
 
-/// Describes which requests a service in mode `http` handles, such as `HTTPS shop.example /api`. In
-/// other modes, the text describes the use of TLS, or is empty if there is none.
+/// Describes the routing of a service in mode `http`: its scheme, host names and paths. In other
+/// modes, the text describes only the TLS settings. It is empty if such a service does not use TLS.
 pub(super) fn describe_routing(service: &Service) -> String {
     if service.mode != Mode::Http {
         let with_tls = service.http.as_ref().filter(|tcp| tcp.tls || tcp.backend_tls.is_some());
@@ -57,8 +57,8 @@ pub(super) fn summarize_settings(service: &Service) -> Vec<(&'static str, String
     facts
 }
 
-/// Returns whether a lower-case search text matches a service. The text may be a URL of the
-/// service, or occur in its host names, paths, TLS setting, health check or `backend_dns`.
+/// Returns whether a service matches the lower-case text `search`. The search covers the service's
+/// URLs, host names, paths, TLS setting, health check and `backend_dns`.
 pub(super) fn matches_search(service: &Service, search: &str) -> bool {
     let contains = |text: &String| text.to_lowercase().contains(search);
     let mut hosts_and_paths = service.http.iter().flat_map(|http| http.hosts.iter().chain(&http.paths));
@@ -71,8 +71,8 @@ pub(super) fn matches_search(service: &Service, search: &str) -> bool {
         || service.backend_dns.as_ref().is_some_and(contains)
 }
 
-/// Returns whether the host of a URL is one of the service's host names or VIPs. The port and the
-/// path are ignored, and the scheme is optional before a host name.
+/// Returns whether a URL's host is one of the service's host names or VIPs. The port and the path
+/// are ignored. A URL with a VIP must include a scheme.
 fn matches_url(service: &Service, url: &str) -> bool {
     let after_scheme = url.split_once("://").map(|(_, rest)| rest);
     let rest = after_scheme.unwrap_or(url);
@@ -87,7 +87,7 @@ fn matches_url(service: &Service, url: &str) -> bool {
         || (after_scheme.is_some() && service.addresses().iter().any(|vip| vip.to_string() == host))
 }
 
-/// Describes the health check of a service for users of every role.
+/// Describes a service's health check. The text is safe to show to users of any role.
 pub(super) fn describe_health_check(service: &Service) -> String {
     describe_check(&HealthCheck { path: health_check_path(service), ..service.health.clone() })
 }

@@ -1,5 +1,5 @@
-//! The page that lists and adds users and sets passwords. Role changes and removals are actions
-//! with a preview ([`crate::action`]).
+//! The users page, which lists users, adds them and sets their passwords. Role changes and removals
+//! go through a preview page ([`crate::action`]).
 
 use std::sync::Arc;
 

@@ -9,8 +9,8 @@ use komainu_proto::domain::{BackendId, Health};
 use crate::probe::{CheckResult, Outcome};
 use crate::rise_fall::RiseFallCounter;
 
-/// A callback that receives a backend's name (`service/backend`) with its first health state and
-/// with every change. It must not block.
+/// A callback that reports a backend's health. It runs for the first health state and for every
+/// later change, and receives the backend's name (`service/backend`). It must not block.
 pub type HealthCallback = Arc<dyn Fn(&str, HealthObservation) + Send + Sync>;
 
 /// The results of this node's health checks of one backend.
@@ -49,16 +49,15 @@ pub struct CheckResultStreak {
 /// The check state of one backend. It is kept when the check settings change.
 pub(super) struct CheckedBackend {
     rise_fall_counter: RiseFallCounter,
-    /// Whether this node has reported the backend's health to the cluster, based on its own health
-    /// checks.
+    /// Whether this node has reported the result of its own health checks to the cluster.
     has_reported_health: bool,
     status: CheckStatus,
     pub(super) result_streak: CheckResultStreak,
 }
 
 impl CheckedBackend {
-    /// Creates the check state of a backend that has not been checked yet. `initial` is the health
-    /// state that the cluster has agreed on, from which `rise` and `fall` are counted.
+    /// Creates the check state of a backend before its first check. `initial` is the backend's
+    /// current health state in the cluster. The `rise` and `fall` counters start from that state.
     pub(super) fn new(backend: BackendId, name: &str, (rise, fall): (u32, u32), initial: Health) -> Self {
         CheckedBackend {
             rise_fall_counter: RiseFallCounter::new(rise, fall, initial),
@@ -103,9 +102,9 @@ impl CheckedBackend {
         }
     }
 
-    /// Called when the VIP group's owner reports that the backend has recovered. If this node still
-    /// considers the backend down, it reports the health as unknown until a check fails again.
-    /// Otherwise this node's outdated result would mark the backend down after a failover.
+    /// Called when the VIP group's owner reports that the backend has recovered. This node
+    /// withdraws its own `down` report, if any, and reports `unknown` until a check fails again.
+    /// Otherwise the outdated report would mark the backend down after a failover.
     pub(super) fn withdraw_stale_down_report(&mut self, report: &HealthCallback) {
         if self.status.health == Health::Down {
             self.has_reported_health = false;
@@ -124,8 +123,8 @@ impl CheckedBackend {
     }
 
     /// Records a health check result. If `counts` is false, the result is displayed but does not
-    /// count towards `rise` or `fall`. Returns true if the result counts and contradicts the health
-    /// state, such as a failure while the backend is up.
+    /// affect `rise` or `fall`. Returns true if a counted result contradicts the health state (for
+    /// example, a failure of a backend in state `up`).
     pub(super) fn record_result(
         &mut self,
         result: &CheckResult,
@@ -158,8 +157,8 @@ impl CheckedBackend {
             }
             Outcome::Inconclusive => {}
         }
-        // Report every change of the health state. Also report the first result that confirms the
-        // initial state, which this node took over from the cluster.
+        // Report every change of the health state. This node took the initial state from the
+        // cluster, so also report the first result that confirms that state.
         let agrees = self.status.health == if passed { Health::Up } else { Health::Down };
         if changed.is_some() || (counts && !self.has_reported_health && agrees) {
             self.has_reported_health = true;

@@ -47,13 +47,13 @@ use crate::probe::{CheckResult, NetworkProber, Outcome};
 /// The maximum number of checks that start per second and CPU. A check takes 50 to 100 µs of CPU
 /// time, so most of each CPU stays free.
 pub const MAX_CHECK_RATE_PER_CPU: u32 = 2500;
-/// The maximum number of concurrent health checks, excluding checks that are idle while they wait
-/// for a response. With more, the results would reflect this machine's load instead of the
-/// backends' health.
+/// The maximum number of active health checks. A check that is idle while it waits for a response
+/// does not count. With a higher limit, the results would reflect this machine's load instead of
+/// the backends' health.
 pub const MAX_ACTIVE_CHECKS: usize = 256;
 /// The number of health checks that may run in addition to [`MAX_ACTIVE_CHECKS`]. This capacity is
-/// reserved for backends that may be changing state, such as a backend that is up but failed its
-/// latest check.
+/// reserved for backends that may be changing state. One example is a backend in state `up` whose
+/// latest check failed.
 const MAX_EXTRA_RISE_FALL_CHECKS: usize = 64;
 /// A health check that has waited this long for a response no longer counts towards
 /// [`MAX_ACTIVE_CHECKS`]. A waiting check uses only one or two file descriptors.
@@ -64,13 +64,13 @@ const CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(20);
 pub const MAX_CHECKS_IN_FLIGHT: usize = 8192;
 /// The delay between the first checks of backends that are added together.
 pub const DELAY_BETWEEN_INITIAL_CHECKS: Duration = Duration::from_millis(2);
-/// The first health checks of newly added backends are staggered over at most this time, if the
-/// machine is fast enough. With more than 1500 backends, the delay between the checks is shortened
-/// to fit.
+/// The time window for staggering the first health checks of new backends. With more than 1500
+/// backends, the delay between the checks shrinks to fit the window. A slow machine may take
+/// longer.
 pub const FIRST_CHECK_STAGGER_WINDOW: Duration = Duration::from_secs(3);
-/// A node staggers its first health checks over this time if another node owns the backends' VIP
-/// group. The time is longer than [`FIRST_CHECK_STAGGER_WINDOW`], so that the owner's checks, which
-/// decide the health state, are answered first.
+/// The time window for staggering first health checks on a node that does not own the backends' VIP
+/// group. It is longer than [`FIRST_CHECK_STAGGER_WINDOW`], so the backends answer the owner first.
+/// The owner's checks decide the health state.
 const STANDBY_FIRST_CHECK_STAGGER_WINDOW: Duration = Duration::from_secs(10);
 /// The longest time that a new backend's second health check is postponed. It is postponed until
 /// the first checks of all other new backends have started.
@@ -98,10 +98,11 @@ pub struct CheckTarget {
     /// The type, interval and thresholds of the check.
     pub check_settings: HealthCheck,
     /// The backend's health state in the cluster when this node begins checking. The `rise` and
-    /// `fall` counting starts from this state, so a restarted node needs as many failures as any
-    /// other node to mark the backend down.
+    /// `fall` counters start from this state. A restarted node therefore needs the usual number of
+    /// failures to mark the backend down.
     pub initial_health: Health,
-    /// Whether another node, the owner of the backend's group, decides the backend's health.
+    /// Whether another node owns the backend's VIP group and therefore decides the backend's
+    /// health.
     pub other_node_decides_health: bool,
 }
 
@@ -119,9 +120,9 @@ impl CheckTarget {
         (self.address, self.tunnel) == (other.address, other.tunnel)
     }
 
-    /// Returns this backend's health check without its `rise` and `fall` thresholds, so that
-    /// identical checks of several backends run only once. Returns `None` if the backend has no
-    /// health check.
+    /// Returns this backend's health check without its `rise` and `fall` thresholds. Backends can
+    /// therefore share a check even if their thresholds differ. Returns `None` if the backend has
+    /// no health check.
     fn deduplicated_check(&self) -> Option<DeduplicatedCheck> {
         // Reset `rise` and `fall`, so that backends with different thresholds can share one check.
         // Each backend applies its own thresholds to the results.
@@ -135,8 +136,8 @@ impl CheckTarget {
     }
 }
 
-/// An address and a [`HealthCheck`] without `rise` and `fall`. Backends with equal values share one
-/// task, which runs the check for all of them.
+/// An address and a [`HealthCheck`], without the `rise` and `fall` thresholds. Backends with the
+/// same address and settings share one check task.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct DeduplicatedCheck {
     /// The address and port to check.
@@ -192,9 +193,8 @@ struct CheckRegistry {
 /// A running check with the backends that use it.
 struct CheckTask {
     subscribers: Arc<CheckSubscribers>,
-    /// The task that runs the health check. It is `None` until
-    /// [`HealthChecker::apply_target_changes`] has registered all new backends and starts their
-    /// tasks.
+    /// The task that runs the health check. [`HealthChecker::apply_target_changes`] first registers
+    /// all new backends and then starts their tasks. Until then, this field is `None`.
     task: Option<AbortHandle>,
 }
 
@@ -226,8 +226,8 @@ struct CheckRateLimiter {
 }
 
 impl CheckRateLimiter {
-    /// The burst allowance of the rate limiter, as a duration. After an idle period, the health
-    /// checks that would fit into this time may start at once.
+    /// The burst allowance of the rate limiter, as a duration. After an idle period, this
+    /// duration's worth of health checks may start at once.
     const MAX_BURST: Duration = Duration::from_millis(50);
 
     fn new() -> CheckRateLimiter {
@@ -282,8 +282,8 @@ impl HealthChecker {
         self.apply_target_changes(targets, gone);
     }
 
-    /// Adds or updates the backends in `changed`, and removes the ones in `gone`. Backends whose
-    /// check stays the same are not affected, so this call is idempotent.
+    /// Adds or updates the backends in `changed`, and removes those in `gone`. A backend with an
+    /// unchanged check is not affected, so this call is idempotent.
     ///
     /// A backend with a new address or port becomes `unknown`, because it may be a different
     /// machine. If only the check settings change, the backend keeps its health state until the new
@@ -379,9 +379,9 @@ impl HealthChecker {
         }
     }
 
-    /// Sets whether this node is disconnected from its networks. Failures during that time are not
-    /// counted, because they would mark healthy backends down when the node next owns a group. This
-    /// call is idempotent.
+    /// Sets whether this node is disconnected from its networks. A disconnected node does not count
+    /// failed checks. Otherwise it would mark healthy backends down the next time it owns a VIP
+    /// group. This call is idempotent.
     pub fn set_network_disconnected(&self, cut_off: bool) {
         let mut from = lock(&self.shared_task_state.ignore_failures_before);
         match (cut_off, *from) {
@@ -406,7 +406,8 @@ impl HealthChecker {
         Some(status)
     }
 
-    /// Returns the latest consecutive results of a backend, or `None` if it is not being checked.
+    /// Returns a backend's current streak of passed or failed checks. Returns `None` if this node
+    /// does not check the backend.
     pub fn result_streak(&self, backend: BackendId) -> Option<CheckResultStreak> {
         lock(&self.check_registry).backends.get(&backend).map(|(_, backend)| lock(backend).result_streak)
     }
@@ -469,14 +470,14 @@ async fn run_check_task(
     let second = random_start_delay(interval, &mut rng);
     let (mut begins, mut first_round) = (Some(begins), None::<watch::Receiver<()>>);
     let mut is_suspect = false;
-    // The accumulated delay of the check results while the backend appears to be changing between
-    // up and down. Later checks run early to make up for this delay.
+    // The total time by which checks have started late. It accumulates only while the backend may
+    // be changing between up and down. Later checks start early to make up for this delay.
     let mut late = Duration::ZERO;
     loop {
         let due = async {
             if let Some(mut round) = first_round.take() {
                 // Wait until the first health checks of all new backends have started. The channel
-                // signals this by closing, and never carries a value.
+                // closes at that point. It never carries a value.
                 let _ = tokio::time::timeout(MAX_WAIT_FOR_INITIAL_CHECKS, round.changed()).await;
                 next = Instant::now() + second;
             }

@@ -72,7 +72,8 @@ impl ActionEffect {
         };
         let (known, mut lost) = (missing(&state), missing(&then));
         lost.retain(|host| !known.contains(host));
-        // List the services that will use a new certificate, or that still use a removed one.
+        // For a new certificate, list the services that will use it. For a removal, list the
+        // services that still use the old certificate.
         let state_to_list = if new.is_some() { Arc::new(then) } else { state.clone() };
         let listed = tokio::task::spawn_blocking(move || certificates::list(&state_to_list, secret.as_ref()));
         let listed = listed.await.map_err(|error| Status::internal(error.to_string()))?;

@@ -26,8 +26,8 @@ pub(super) async fn probe(
 ) -> Result<String, String> {
     let describe_udp_error = |error: &std::io::Error| {
         if error.kind() == std::io::ErrorKind::ConnectionRefused {
-            // Record the ICMP port unreachable error. It counts against the backend host's ICMP
-            // rate limit, and `udp` checks of that host depend on such errors.
+            // Record the ICMP port unreachable error, because it uses up part of the host's ICMP
+            // rate limit. The `udp` checks of that host need such errors to detect closed ports.
             refusals.record_port_unreachable(server.backend_address(), RateLimitDecision::WithoutIcmpToken);
         }
         describe_udp_error(error)

@@ -1,5 +1,5 @@
-//! Opens the connection of a health check. It goes either directly to the backend, or to the VIP
-//! through the same tunnel as client packets.
+//! Opens the connection of a health check. A direct check connects to the backend's address. A
+//! tunnelled check connects to the VIP and uses the same tunnel as client packets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
@@ -17,8 +17,8 @@ pub(super) struct CheckEndpoint<'a> {
     pub(super) address: SocketAddr,
     /// Whether TCP connections begin with a PROXY protocol header.
     pub(super) proxy_protocol: bool,
-    /// Set only in mode `tunnel`: the backend's tunnel endpoint, and the data path's table that
-    /// sends health checks through the tunnel.
+    /// The backend's tunnel endpoint and the data path's table of tunnelled health checks. This
+    /// field is set only in mode `tunnel`.
     pub(super) tunnel: Option<(TunnelTarget, &'a TunnelledChecks)>,
     /// The timeout of the check.
     pub(super) timeout: Duration,
@@ -66,8 +66,8 @@ impl CheckEndpoint<'_> {
         let socket = Socket::new(Domain::for_address(self.address), kind.nonblocking(), Some(number))?;
         socket.set_mark(CHECK_MARK)?;
         if protocol == Protocol::Tcp {
-            // Close with a reset. The socket is bound, so TIME_WAIT would block its port for the
-            // whole machine for a minute.
+            // Close with a TCP reset to avoid TIME_WAIT. The socket is explicitly bound, so
+            // TIME_WAIT would block its port machine-wide for a minute.
             socket.set_linger(Some(Duration::ZERO))?;
         }
         socket.bind(&SocketAddr::new(source_address_for(to.address)?, 0).into())?;

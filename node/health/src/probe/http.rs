@@ -22,8 +22,8 @@ use super::tls::TlsClientConfigs;
 /// The maximum size of the response headers in bytes, as in browsers. Larger headers fail the
 /// check.
 const MAX_HEADER_BYTES: usize = 256 * 1024;
-/// The number of bytes that are read and discarded after the result is known, so that the backend
-/// logs a complete response instead of a reset.
+/// The maximum number of bytes that a check discards once it knows its result. Reading them lets
+/// the backend log a complete response instead of a reset.
 const MAX_DRAINED_RESPONSE_BYTES: usize = 64 * 1024;
 /// The time limit for discarding the rest of a response. It does not affect the result.
 const RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_millis(50);

@@ -1,4 +1,5 @@
-//! Decides whether a UDP port that does not respond is open, on a host that also has closed ports.
+//! Decides whether a silent UDP port is open. This is difficult if the same host also has closed
+//! ports.
 //!
 //! A host reports a closed port with an ICMP error, and rate limits these errors. Linux sends one
 //! per second to each peer, with a burst of six (`net.ipv4.icmp_ratelimit`). If several ports are
@@ -22,8 +23,8 @@ use tokio::time::Instant;
 
 /// The assumed interval between two ICMP errors from one host, slightly longer than on Linux.
 const ICMP_ERROR_INTERVAL: Duration = Duration::from_millis(1100);
-/// The number of ICMP errors that health checks may trigger from one host in a burst. It is one
-/// less than the host's burst limit, which leaves one error for other traffic from this node.
+/// The number of ICMP errors that health checks may trigger from one host in a burst. The value is
+/// one less than the host's burst limit. The spare error is left for this node's other traffic.
 const ICMP_ERROR_BURST: u32 = 5;
 /// After this time without an ICMP error, a host may send a full burst of errors again.
 const ICMP_BURST_REFILL_TIME: Duration = Duration::from_millis(1100 * (ICMP_ERROR_BURST as u64 + 1));
@@ -69,8 +70,8 @@ struct HostRateLimit {
     refilled_at: Instant,
     /// The ports that were closed at their latest check.
     closed_ports: HashSet<SocketAddr>,
-    /// The UDP ports whose checks are waiting for the host's ICMP rate limit. Each port leaves the
-    /// queue if it is not due for a check again by the given time.
+    /// The queue of UDP ports that are waiting for the host's ICMP rate limit. Each entry has an
+    /// expiry time. A port loses its place if its next check is not due by then.
     rate_limited_port_queue: VecDeque<(SocketAddr, Instant)>,
 }
 

@@ -8,7 +8,8 @@ const ENUMERATED: u8 = 0x0a;
 const SEQUENCE: u8 = 0x30;
 const BIND_REQUEST: u8 = 0x60;
 const BIND_RESPONSE: u8 = 0x61;
-/// The response with which a server announces that it closes the connection (RFC 4511 §4.4.1).
+/// The tag of an LDAP extended response. A server sends this response to announce a disconnection
+/// (RFC 4511 §4.4.1).
 const EXTENDED_RESPONSE: u8 = 0x78;
 const SIMPLE_AUTHENTICATION: u8 = 0x80;
 /// An unbind request with message ID 2.

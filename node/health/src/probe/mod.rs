@@ -109,16 +109,16 @@ impl NetworkProber {
         NetworkProber { script_runner: Arc::new(script::ScriptRunner::new(directory)), ..self }
     }
 
-    /// Runs `check` against `address` and returns within `check.timeout_ms`, unless a `script`
-    /// check must first wait for other scripts to finish. If `proxy_protocol` is set, TCP
+    /// Runs `check` against `address` and returns within `check.timeout_ms`. A `script` check can
+    /// take longer, because it may first wait for other scripts. If `proxy_protocol` is set, TCP
     /// connections begin with a PROXY protocol header.
     pub async fn check(&self, address: SocketAddr, check: &HealthCheck, proxy_protocol: bool) -> CheckResult {
         let within = Duration::from_millis(check.timeout_ms.into());
         self.run_check(&CheckEndpoint { address, proxy_protocol, tunnel: None, timeout: within }, check).await
     }
 
-    /// Runs `check` through `tunnel` to a backend. The destination `address` is the VIP, as it is
-    /// for client packets.
+    /// Runs `check` against a backend through `tunnel`. Like client packets, the check uses the VIP
+    /// as its destination `address`.
     pub async fn check_through_tunnel(
         &self,
         tunnel: TunnelTarget,

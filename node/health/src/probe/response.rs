@@ -11,7 +11,8 @@
 
 /// The maximum number of stray bytes before the status line.
 const MAX_BYTES_BEFORE_STATUS_LINE: usize = 4;
-/// The length in bytes at which an unterminated status line is parsed anyway.
+/// The maximum length of a status line in bytes. Beyond this length, the parser stops waiting for
+/// the end of the line.
 const MAX_STATUS_LINE_LEN: usize = 8 * 1024;
 /// The number of bytes of a non-HTTP response that are quoted in the failure reason.
 const MAX_RESPONSE_EXCERPT_BYTES: usize = 24;
@@ -79,9 +80,9 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
     }
 }
 
-/// Returns whether the newly received bytes, which start at offset `before`, can change the result
-/// of [`parse_head`]. That function always parses from the start, so calling it after every small
-/// read of long headers would take seconds.
+/// Returns whether the new bytes can change the result of [`parse_head`]. The new bytes start at
+/// offset `before`. `parse_head` always starts from the beginning, so parsing long headers after
+/// every small read would take seconds.
 pub(super) fn should_reparse_response_headers(response: &[u8], before: usize) -> bool {
     // The empty line that ends the headers may have started in the previous read.
     response.len() <= 2 * MAX_STATUS_LINE_LEN || end_of_head(&response[before.saturating_sub(3)..]).is_some()

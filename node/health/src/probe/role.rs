@@ -2,8 +2,8 @@
 
 use komainu_proto::domain::{HealthCheck, ReplicationRole};
 
-/// Returns a description of the server's replication role. The result is an error if the check
-/// requires the other role.
+/// Returns a description of the server's replication role. Returns an error if the check requires a
+/// different role.
 pub(super) fn verify_replication_role(check: &HealthCheck, is_replica: bool) -> Result<String, String> {
     let actual = if is_replica { ReplicationRole::Replica } else { ReplicationRole::Primary };
     match check.role {

@@ -33,8 +33,8 @@ use super::session::{credentials, quote_response};
 
 /// The maximum number of scripts that run at once.
 const MAX_RUNNING_SCRIPTS: usize = 128;
-/// The maximum number of instances of one script, so that a script that hangs leaves capacity for
-/// the others.
+/// The maximum number of concurrent runs of one script. This limit keeps a hanging script from
+/// blocking the other scripts.
 const MAX_CONCURRENT_RUNS_PER_SCRIPT: usize = 32;
 /// The output size in bytes above which a script is killed.
 const MAX_OUTPUT_BYTES: usize = 256 * 1024;
@@ -71,8 +71,8 @@ impl ScriptRunner {
         }
     }
 
-    /// Runs the script of `check` for `backend`. The wait for other scripts to finish does not
-    /// count towards the timeout, because it says nothing about the backend.
+    /// Runs the script of `check` for `backend`. The check may first have to wait for other
+    /// scripts. That wait says nothing about the backend, so it does not count towards the timeout.
     pub(super) async fn run(&self, backend: SocketAddr, check: &HealthCheck) -> Result<String, String> {
         let Some(directory) = self.directory.clone() else {
             return Err("script checks are disabled on this node: set [health] script_dir in its node file"
@@ -185,7 +185,8 @@ fn spawn_with_output_pipe(mut command: Command) -> io::Result<(Child, pipe::Rece
     Ok((command.stdout(writer.try_clone()?).stderr(writer).spawn()?, reader))
 }
 
-/// Returns the metadata of `path`, unless it is missing or another user could change the file.
+/// Returns the metadata of `path`. Fails if the path does not exist or if another user could modify
+/// it.
 fn verify_file_owner_and_mode(what: &str, path: &Path) -> Result<Metadata, String> {
     let shown = path.display();
     let metadata = path.metadata().map_err(|error| match error.kind() {
@@ -198,8 +199,8 @@ fn verify_file_owner_and_mode(what: &str, path: &Path) -> Result<Metadata, Strin
     Ok(metadata)
 }
 
-/// Returns a wrapper command that runs the program given in its arguments without root privileges
-/// or capabilities.
+/// Returns a wrapper command that drops root privileges and capabilities. The caller appends the
+/// program to run.
 fn unprivileged_command() -> Result<Command, String> {
     let setpriv = SETPRIV_PATHS.into_iter().find(|path| Path::new(path).exists());
     let mut command = Command::new(setpriv.ok_or("script checks need setpriv: install util-linux")?);
@@ -210,8 +211,8 @@ fn unprivileged_command() -> Result<Command, String> {
             .args([format!("--reuid={}", user.uid), format!("--regid={}", user.gid)])
             .arg("--clear-groups");
     } else {
-        // The user does not change in this case, so the ambient capabilities would survive.
-        // Clearing the inheritable capabilities clears them too.
+        // The daemon is not root, so the script keeps the daemon's user and would inherit its
+        // ambient capabilities. Clearing the inheritable set also clears the ambient set.
         command.arg("--inh-caps=-all");
     }
     command.args(["--no-new-privs", "--"]);

@@ -172,8 +172,8 @@ async fn hanging_script_is_limited_and_does_not_delay_another() {
     assert!(run_check(scripts.prober.clone(), script_health_check("quick")).await.has_passed());
     assert!(hanging.try_join_next().is_none());
     assert_eq!(scripts.pids().len(), 32);
-    // Abort the tasks of the hanging checks, as the scheduler does when a check is removed from the
-    // configuration.
+    // Abort the tasks of the hanging checks. The scheduler does the same when the configuration no
+    // longer contains a check.
     hanging.shutdown().await;
     scripts.wait_until_all_exited().await;
 }

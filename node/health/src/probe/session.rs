@@ -20,9 +20,9 @@ use super::tls::TlsClientConfigs;
 pub(super) const MAX_RECEIVED_BYTES: usize = 64 * 1024;
 /// The longest wait for the backend to close the connection. It does not affect the result.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
-/// The longest wait for the backend to close the connection after a quit message. If the check
-/// closed the connection first, a busy server that had not yet processed the quit message would log
-/// a lost connection.
+/// How long a check waits for the backend to close the connection after a quit message. The check
+/// must not close first. A busy server may not have processed the quit message yet, and would log a
+/// lost connection.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The buffer space for each read, in bytes.
 const READ_BUFFER_BYTES: usize = 4096;
@@ -39,8 +39,8 @@ pub(super) struct CheckSession<'a> {
     pub(super) check_settings: &'a HealthCheck,
     /// The bytes that have been received and not yet consumed.
     pub(super) receive_buffer: Vec<u8>,
-    /// A description of the expected response, for the error after a timeout or a closed
-    /// connection.
+    /// A description of the expected response. The error message includes it if the check times out
+    /// or the connection closes.
     pub(super) expected_response: String,
     /// The quit message that ends the session. It is empty if the protocol has none at this point.
     pub(super) quit_message: &'static [u8],
@@ -167,8 +167,8 @@ impl<'a> CheckSession<'a> {
     }
 
     /// Closes the connection gracefully: sends the quit message or shuts down the write side, and
-    /// then reads until the backend closes. Simply closing the socket would send a TCP reset if it
-    /// has unread data or if the check uses a tunnel.
+    /// then reads until the backend closes. A plain close would send a TCP reset in two cases: the
+    /// socket has unread data, or the check uses a tunnel.
     async fn close(&mut self) -> io::Result<()> {
         if self.quit_message.is_empty() {
             self.stream.shutdown().await?;
@@ -185,9 +185,8 @@ impl<'a> CheckSession<'a> {
     }
 }
 
-/// Returns the failure reason for a health check that was interrupted while it waited for a
-/// response. `event` names the interruption, such as a timeout, and `awaited` describes the
-/// expected response.
+/// Returns the failure reason for an interrupted wait for a response. `event` names the
+/// interruption, such as a timeout. `awaited` describes the expected response.
 pub(super) fn describe_interrupted_wait(
     check: &HealthCheck,
     event: &str,

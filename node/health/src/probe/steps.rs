@@ -77,7 +77,8 @@ pub(super) async fn run_over_udp(
 ) -> Result<String, String> {
     let describe_error = |error: io::Error| {
         if error.kind() == io::ErrorKind::ConnectionRefused {
-            // This error uses up part of the host's ICMP rate limit, which other checks also need.
+            // Record the ICMP error, because it uses up part of the host's ICMP rate limit. Other
+            // checks of that host share the limit.
             refusals.record_port_unreachable(server.backend_address(), RateLimitDecision::WithoutIcmpToken);
         }
         describe_udp_error(&error)

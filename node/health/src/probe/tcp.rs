@@ -20,8 +20,8 @@ pub(super) async fn probe(server: &CheckEndpoint<'_>) -> Result<String, String> 
 /// Opens a TCP connection, and sends the PROXY protocol header if the backend expects it.
 pub(super) async fn connect(server: &CheckEndpoint<'_>) -> Result<TcpStream, String> {
     let mut stream = server.connect().await.map_err(|e| describe_io_error(&e))?;
-    // If the kernel picks the closed local port as the source port, the socket connects to itself
-    // (simultaneous open, RFC 9293 §3.5).
+    // Detect a socket that has connected to itself. This happens if a check targets a closed local
+    // port and the kernel picks the same port as the source (simultaneous open, RFC 9293 §3.5).
     if stream.local_addr().ok() == Some(server.address) {
         return Err("connection refused".to_owned());
     }

@@ -129,9 +129,9 @@ async fn only_changes_of_health_state_are_reported() {
     assert_eq!(fixture.health_reports(), [(1, Health::Up)]);
 }
 
-/// Regression test: a node that had lost its interface marked healthy backends down when it became
-/// the owner again. It had counted the failures during the outage, and during the next second, in
-/// which its neighbours still had its old MAC address.
+/// Regression test: a node lost its interface, and marked healthy backends down when it became the
+/// owner again. The node had counted the failed checks during the outage. It had also counted those
+/// in the following second, while its neighbours still cached its old MAC address.
 #[tokio::test(start_paused = true)]
 async fn failures_during_and_just_after_a_link_outage_do_not_count() {
     let fixture = Fixture::new();

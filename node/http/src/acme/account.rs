@@ -12,8 +12,8 @@ use serde::Deserialize;
 
 use super::https::AcmeHttpClient;
 
-/// The label that binds the encrypted account credentials to their purpose, so that they cannot be
-/// decrypted as another kind of secret.
+/// The context label for encrypting the account credentials. It prevents them from being decrypted
+/// as another kind of secret.
 const ENCRYPTION_CONTEXT_LABEL: &str = "acme account";
 
 /// The settings for a new ACME account.
@@ -25,8 +25,8 @@ pub struct AcmeAccountRequest {
     pub emails: Vec<String>,
     /// Whether the operator accepts the CA's terms of service.
     pub terms_agreed: bool,
-    /// The CA certificates in PEM format that verify the ACME server. If empty, the system's CAs
-    /// are used.
+    /// The trusted CA certificates for the ACME server, in PEM format. If this field is empty, the
+    /// system's CAs are used.
     pub ca_certificates: String,
     /// The key ID and base64url key for external account binding. Both are empty if it is not used.
     pub external_account_binding: (String, String),

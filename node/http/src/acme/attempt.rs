@@ -30,9 +30,9 @@ use super::https::AcmeHttpClient;
 use super::{dns, order_schedule, renewal};
 use crate::proxy::certificate::{self, now_ms};
 
-/// How long to wait for all proxies to load the ACME challenge responses before the CA is asked to
-/// fetch them. The proxies check for changes every 50 ms, but a reload or a busy machine can delay
-/// them. A failed validation would postpone the order by minutes.
+/// The delay between publishing the ACME challenge responses and asking the CA to fetch them. The
+/// proxies look for new responses every 50 ms, but a reload or a busy machine can slow them down. A
+/// failed validation would postpone the order by minutes.
 const CHALLENGE_PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// How often and for how long the order's status is polled.
 const ORDER_POLL_POLICY: RetryPolicy = RetryPolicy::new()
@@ -82,7 +82,7 @@ struct AcmeOrderAttempt<'a> {
     /// The certificate order as it was last replicated.
     order: CertificateOrder,
     attempt_state: OrderAttempt,
-    /// The most recent HTTPS client, which knows the CA's `Retry-After` time.
+    /// The most recently used HTTPS client. It holds the CA's `Retry-After` time.
     http_client: Option<AcmeHttpClient>,
 }
 
@@ -212,7 +212,8 @@ impl AcmeOrderAttempt<'_> {
         }
     }
 
-    /// Checks that the CA offers the order's profile. A CA without profiles would ignore it.
+    /// Checks that the CA offers the order's profile. A CA that does not support profiles would
+    /// ignore the requested one.
     fn verify_ca_offers_profile(&self, acme: &Account) -> Result<(), AttemptError> {
         let profile = &self.order.profile;
         let offered: Vec<&str> = acme.profiles().map(|offered| offered.name).collect();
@@ -234,8 +235,9 @@ impl AcmeOrderAttempt<'_> {
             "" => NewOrder::new(&hosts),
             profile => NewOrder::new(&hosts).profile(profile),
         };
-        // A renewal that names the certificate it replaces is exempt from some rate limits. The CA
-        // may reject that request, for example if another CA issued the old certificate.
+        // First try an order that names the old certificate as replaced, because such renewals are
+        // exempt from some rate limits. The CA may reject this order, for example if another CA
+        // issued the old certificate.
         if let Some(replaced) = replaced
             && let Ok(order) = acme.new_order(&request().replaces(replaced)).await
         {
@@ -282,8 +284,8 @@ impl AcmeOrderAttempt<'_> {
             }
         }
         self.attempt_state.answers = answers;
-        // Keep track of the TXT records from another node's earlier attempt, so that they are
-        // cleaned up together with the new records.
+        // Another node may have added TXT records in an earlier attempt. Keep those records in the
+        // list, so that the cleanup removes them along with the new ones.
         self.attempt_state.records.retain(|record| !records.contains(record));
         self.attempt_state.records.extend(records.iter().cloned());
         self.save_progress().await?;

@@ -13,8 +13,8 @@ use komainu_view::render::time::{format_duration, format_timestamp};
 
 /// The port on which CAs fetch `http-01` responses (RFC 8555 §8.3).
 const HTTP_CHALLENGE_PORT: u16 = 80;
-/// The delay before the second attempt, which doubles with each further one. Let's Encrypt allows
-/// five failed validations per host and hour.
+/// The delay before the second attempt. The delay doubles after each further failure. Let's Encrypt
+/// allows five failed validations per host and hour.
 const FIRST_RETRY_DELAY_MS: u64 = 5 * 60_000;
 /// The longest delay between attempts. Even a six-day certificate gets several attempts before it
 /// expires.
@@ -30,8 +30,8 @@ pub fn next_attempt_at_unix_ms(now_ms: u64, failures: u32, rest: Duration) -> u6
     now_ms + pause.min(MAX_RETRY_DELAY_MS).max(rest)
 }
 
-/// Returns the certificate order that this node should work on now. This node may take over an
-/// order from one of the unreachable nodes in `gone`.
+/// Returns the certificate order that this node should work on now. `gone` lists the unreachable
+/// nodes. This node may take over their orders.
 pub fn next_due_order(view: &ClusterView, now_ms: u64, gone: &[NodeId]) -> Option<Arc<CertificateOrder>> {
     let own = view.node.id;
     let due = view.state.orders.iter().filter(|order| order.next_ms <= now_ms);
@@ -47,8 +47,8 @@ pub fn next_due_order(view: &ClusterView, now_ms: u64, gone: &[NodeId]) -> Optio
     due.next().cloned()
 }
 
-/// Returns the balancer that makes the next attempt. The balancers take turns, because only one of
-/// them may be able to reach the CA.
+/// Returns the balancer that makes the next attempt. The balancers take turns, because some of them
+/// may be unable to reach the CA.
 pub fn balancer_for_next_acme_attempt(view: &ClusterView, failures: u32) -> Option<NodeId> {
     let balancers = eligible_balancers(view);
     balancers.get(failures as usize % balancers.len().max(1)).copied()
@@ -61,7 +61,8 @@ pub fn eligible_balancers(view: &ClusterView) -> Vec<NodeId> {
     members.map(|m| m.node.id).collect()
 }
 
-/// Returns why the CA could not validate the order's hosts yet, and what to do about it.
+/// Returns the reason why the CA is not yet able to validate the order's hosts. The text includes a
+/// remedy.
 pub fn missing_acme_challenge_prerequisite(state: &State, order: &CertificateOrder) -> Option<String> {
     if order.dns {
         return None;

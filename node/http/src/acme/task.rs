@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use super::{account, attempt, order_schedule, renewal};
 use crate::proxy::certificate::{self, now_ms};
 
-/// The interval between checks for due certificate orders while the cluster state is unchanged.
-/// Orders also become due as time passes.
+/// The interval at which the task looks for due certificate orders. This polling is needed because
+/// orders can become due without any change to the cluster state.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after an attempt to obtain a certificate. It gives Raft time to apply the attempt's
 /// result to this node's copy of the cluster state.
@@ -69,8 +69,8 @@ pub async fn run_acme_loop(cluster: ClusterHandle, secret: ClusterKey, dns_comma
     }
 }
 
-/// Brings renewals forward where the CA asks for it. CAs do this a few hours before they revoke
-/// certificates in bulk.
+/// Schedules an earlier renewal for a certificate if the CA requests one. CAs make such requests a
+/// few hours before a mass revocation.
 async fn check_early_renewals(cluster: &ClusterHandle, secret: &ClusterKey, view: &ClusterView) {
     let state = &view.state;
     let idle = |order: &&Arc<CertificateOrder>| order.attempt.is_none() && order.failures == 0;

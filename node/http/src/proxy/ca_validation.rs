@@ -1,6 +1,6 @@
 //! Validates the CA certificates and revocation lists (CRLs) in a configuration. HAProxy's own
-//! errors about them name neither the service nor the key, and it silently ignores an unrelated
-//! CRL.
+//! error messages name neither the service nor the configuration key. HAProxy also silently ignores
+//! a CRL from an unrelated CA.
 
 use komainu_cluster::state::ConfigProblem;
 use komainu_config::pem::{self, CRL_LABEL};
@@ -34,9 +34,9 @@ pub fn ca_errors(document: &Document) -> Vec<ConfigProblem> {
     problems
 }
 
-/// Returns a warning for each `client_crl` with a CRL whose issuer is not in `client_ca`. This is
-/// not an error, because the issuer may be an intermediate CA whose certificate only the clients
-/// send.
+/// Returns a warning for each `client_crl` that contains a CRL from an issuer outside `client_ca`.
+/// This is not an error, because the issuer may be an intermediate CA. Clients can send that CA's
+/// certificate themselves.
 pub fn crl_issuer_warnings(document: &Document) -> Vec<FieldWarning> {
     let warning = |(i, service): (usize, &Service)| {
         let http = service.http.as_ref()?;
@@ -76,8 +76,8 @@ fn parse_crls_to_der(text: &str) -> Result<Vec<Vec<u8>>, String> {
         .collect()
 }
 
-/// Returns the issuer of the first CRL that no CA in `client_ca` has issued. Invalid PEM text is
-/// ignored here, because [`ca_errors`] reports it.
+/// Finds the first CRL whose issuer is not in `client_ca`, and returns that issuer. Invalid PEM
+/// text is ignored here, because [`ca_errors`] reports it.
 fn unknown_crl_issuer(client_crl: &str, client_ca: &str) -> Option<String> {
     let ca_ders = chain::read_certificates(client_ca).ok()?;
     let cas = chain::parse_certificates(&ca_ders).ok()?;

@@ -120,8 +120,9 @@ pub fn validate_chain_and_key(
     Ok(ValidatedCertificateChain { hosts, not_after_ms: ends, issuer: issuer_name(own), warnings, pem })
 }
 
-/// Describes a weakness that OpenSSL rejects at security level 2 (SSL_CTX_set_security_level(3)).
-/// One such certificate keeps HAProxy from starting.
+/// Describes a certificate's weak signature or key, if it has one. OpenSSL rejects these at
+/// security level 2 (SSL_CTX_set_security_level(3)). A single weak certificate prevents HAProxy
+/// from starting.
 fn describe_weak_cryptography(certificate: &X509Certificate<'_>) -> Option<&'static str> {
     let signature = certificate.signature_algorithm.algorithm.to_id_string();
     // A weak signature algorithm is harmless in a self-signed certificate, because its signature is

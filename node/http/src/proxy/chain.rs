@@ -25,7 +25,8 @@ pub struct CertificateChain {
 }
 
 impl CertificateChain {
-    /// Finds the certificate in `certificates` that matches a key in `key`, and its issuers.
+    /// Builds a chain from `certificates`. The leaf is the certificate that matches a private key
+    /// in `key`. Its issuers follow it.
     ///
     /// # Errors
     /// Returns a message for the user if either text is invalid, or if they do not match.
@@ -60,9 +61,8 @@ impl CertificateChain {
         while let Some(at) = find_next_issuer(&certificates, &rest)? {
             certificates.push(rest.remove(at));
         }
-        // The remaining certificates are not part of the chain. If some remain and the leaf
-        // certificate's issuer was not found, the user has probably supplied the chain of another
-        // site.
+        // The remaining certificates are not part of the chain. If the leaf certificate's issuer is
+        // also missing, they probably belong to another site's chain.
         let last = parse_certificates(&certificates)?;
         if let Some(last) = last.last().filter(|last| last.issuer() != last.subject())
             && certificates.len() == 1
@@ -86,9 +86,9 @@ impl CertificateChain {
     }
 }
 
-/// Returns the index in `rest` of the certificate to append to `chain`. This is the issuer of the
-/// chain's last certificate, if present. Otherwise it is a cross-signed certificate of an earlier
-/// issuer, which older clients need.
+/// Returns the index in `rest` of the next certificate for `chain`. The first choice is the issuer
+/// of the chain's last certificate. The second choice is a cross-signed version of an earlier
+/// issuer, for older clients.
 fn find_next_issuer(
     chain: &[CertificateDer<'_>],
     rest: &[CertificateDer<'static>],

@@ -78,8 +78,8 @@ fn run_haproxy_check(
         if alerts.is_empty() || !rejected.is_empty() {
             return Ok(alerts);
         }
-        // HAProxy may have rejected a certificate that was stored earlier, which is not an error in
-        // the new configuration. Repeat the check without such certificates.
+        // HAProxy may have rejected a previously stored certificate. That is not an error in the
+        // new configuration, so repeat the check without the rejected certificates.
         rejected = rejected_certificates(&files)?;
         if rejected.is_empty() {
             return Ok(alerts);
@@ -97,8 +97,9 @@ pub fn rejected_certificates(files: &ProxyFiles) -> Result<RejectedCertificates,
     Ok(rejected.map(|(index, reason)| (certificates[index].clone(), reason)).collect())
 }
 
-/// Returns why HAProxy rejects a certificate with its chain and key, or why the check failed.
-/// Returns `None` if HAProxy accepts it, or if this node cannot run HAProxy.
+/// Uses HAProxy to check a certificate, its chain and its key. Returns the reason if HAProxy
+/// rejects the certificate or the check cannot complete. Returns `None` if HAProxy accepts the
+/// certificate or this node cannot run HAProxy.
 pub fn certificate_error(pem: &str) -> Option<String> {
     let file = process::create_in_memory_file("komainu-certificate", pem).map_err(|error| error.to_string());
     match file.and_then(|file| rejected_certificate_files(&[&file])) {
@@ -118,8 +119,9 @@ fn rejected_certificate_files(files: &[&OwnedFd]) -> Result<BTreeMap<usize, Stri
         }
         let mut text = "defaults\n  mode http\n  timeout client 1s\nfrontend certificates\n".to_owned();
         for (index, file) in indexes.iter().zip(&remaining) {
-            // Give each certificate its own port. HAProxy continues after an invalid `bind` line
-            // and quotes the port in its alert, which identifies the rejected certificate.
+            // Give each certificate its own port, so that the port identifies a rejected
+            // certificate. HAProxy quotes the port in its alert and continues after the invalid
+            // `bind` line.
             let _ = writeln!(text, "  bind 127.0.0.1:{} ssl crt {}", index + 1, process::fd_path(file));
         }
         let locate = |alert: &HaproxyAlert| {

@@ -34,8 +34,8 @@ use super::{passthrough, persistence, routes, stick_table};
 /// KiB with TLS. Without this limit HAProxy allocates memory for as many descriptors as the system
 /// allows, which may be a billion.
 const MAX_FILE_DESCRIPTORS: u32 = 65_536;
-/// The stick table that limits the rate of each client. It holds as many clients as the data path's
-/// rate limiter, at about 100 bytes per entry.
+/// The stick table for per-client rate limits. It has the same capacity as the data path's rate
+/// limiter. Each entry takes about 100 bytes.
 const RATE_LIMIT_STICK_TABLE: &str = "stick-table type ipv6 size 65536 expire 10s store gpc0,gpc0_rate(1s)";
 /// HTTP/2 flow control window in bytes. HAProxy's default of 64 KiB limits an upload to 1.3 MB/s at
 /// a round-trip time of 50 ms.
@@ -52,8 +52,8 @@ const TCP_MODE_HARD_STOP_AFTER: &str = "24d";
 /// Time limit in ms for one connection attempt to a backend.
 pub(super) const CONNECT_TIMEOUT_MS: u32 = 5000;
 
-/// Maximum length in bytes of the host, the path and the user agent in the access log. The limit
-/// keeps a line with escaped characters below the 8192 bytes at which HAProxy truncates it.
+/// Maximum length in bytes of the host, the path and the user agent in the access log. HAProxy
+/// truncates log lines at 8192 bytes. This limit keeps a line below that size even after escaping.
 const MAX_LOG_FIELD_BYTES: usize = 1024;
 /// HAProxy's `log-format` for the JSON access log. The `txn.log_*` variables that contain text from
 /// the client are already JSON-escaped.
@@ -89,9 +89,8 @@ pub struct ListenerPaths {
     /// Path of the listener's map of server names ([`passthrough::render_passthrough_map`]), if it
     /// has TLS passthrough.
     pub passthrough_map: Option<String>,
-    /// The internal socket through which the SNI frontend passes connections to the HTTP frontend.
-    /// The first string is the argument of `bind`, and the second is the address for the `server`
-    /// line.
+    /// The internal socket that connects the SNI frontend to the HTTP frontend. The first string is
+    /// the argument of `bind`, and the second is the address for the `server` line.
     pub internal_http_frontend_socket: Option<(String, String)>,
     /// Additional TLS arguments of `bind`.
     pub tls_options: String,
@@ -348,8 +347,9 @@ fn render_backend(
     if pool.requires_matching_sni {
         require_matching_sni(out);
         if http.client_ca.is_some() {
-            // Deny requests without a client certificate. A TLS server name (SNI) that is not in
-            // HAProxy's certificate list gets the default TLS settings, which may not require one.
+            // Deny requests that have no client certificate. The handshake may not have required
+            // one: HAProxy uses the default TLS settings for any server name (SNI) outside its
+            // certificate list.
             *out += "  http-request deny deny_status 403 if !{ ssl_c_used }\n";
             deny_client_ca_mismatch(out, model, pool);
         }
@@ -358,8 +358,8 @@ fn render_backend(
     access::render_auth_rules(out, pool);
     if let Some(limit) = http.max_body_bytes {
         // Reject oversized request bodies. With chunked encoding, `req.body_size` counts only the
-        // data that arrived with the headers. For HTTP/2, wait briefly for the body first: an early
-        // response resets the stream, and curl then does not show the response.
+        // data that arrived with the headers. For HTTP/2, wait briefly for the body first. An early
+        // response would reset the stream, and curl would not show that response.
         let _ = write!(
             out,
             "  http-request wait-for-body time 1s if {{ req.body_size gt {limit} }} {{ req.ver -m beg 2 }}\n  \
@@ -434,8 +434,8 @@ mod tests {
     fn model_with_injected_text(text: &str) -> HaproxyConfigModel {
         let server: SocketAddr = ([192, 0, 2, 1], 80).into();
         let header = ((text.to_owned(), text.to_owned()), RouteTarget::Pool(text.to_owned()));
-        // Remove the hyphens from the header name. A name with hyphens would produce extra HAProxy
-        // rules for its variants with underscores.
+        // Remove the hyphens from the header name. Otherwise the configuration would contain extra
+        // rules for the name's underscore variants.
         let header_line = format!("{}: {text}", text.replace('-', ""));
         let routes = BTreeMap::from([
             (

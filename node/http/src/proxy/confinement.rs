@@ -45,7 +45,8 @@ const BINARY_AND_LIBRARY_DIRECTORIES: [&str; 10] = [
     "/usr/local/sbin",
     "/usr/local/lib",
 ];
-/// Directories with the CA certificates that verify backends and authentication services.
+/// Directories with trusted CA certificates. HAProxy uses them to verify backends and
+/// authentication services.
 const CA_DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 /// Settings of the dynamic loader, OpenSSL and the resolver, and the CPU topology.
 const SYSTEM_FILES: [&str; 15] = [
@@ -96,7 +97,8 @@ pub(super) struct Ruleset(OwnedFd);
 
 impl Ruleset {
     /// Builds the ruleset for `program`. If Landlock is not available, logs a warning once and
-    /// returns `None`: the process then still runs unprivileged and with an empty environment.
+    /// returns `None`. Even without Landlock, the process runs unprivileged and with an empty
+    /// environment.
     ///
     /// # Errors
     /// Fails if Landlock is available but the ruleset cannot be created.

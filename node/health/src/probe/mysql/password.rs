@@ -53,8 +53,9 @@ impl AuthPlugin {
     }
 }
 
-/// Encrypts the NUL-terminated password with the server's RSA key in PEM format. Without TLS,
-/// `caching_sha2_password` requires this for a user's first login after the server starts.
+/// Encrypts the NUL-terminated password with the server's RSA key. The key is in PEM format. On
+/// connections without TLS, `caching_sha2_password` requires this encryption for each user's first
+/// login since the server started.
 ///
 /// The scheme is RSAES-OAEP with SHA-1 (RFC 8017 §7.1.1), which `ring` does not provide.
 pub(super) fn encrypt_password(password: &[u8], nonce: &[u8], public_key: &[u8]) -> Result<Vec<u8>, String> {

@@ -73,8 +73,9 @@ pub fn custom_line_errors(document: &Document) -> Vec<ConfigProblem> {
     }
 }
 
-/// Returns the lines that the parser rejects. If there are none, returns the lines that HAProxy
-/// rejects, provided that this node can run it. `services` holds the lines of each service.
+/// Returns the invalid custom lines. `services` holds the lines of each service. Komainu's parser
+/// checks the lines first. If it finds no error and this node can run HAProxy, HAProxy checks them
+/// too.
 ///
 /// # Errors
 /// Returns a message if HAProxy's check does not complete.

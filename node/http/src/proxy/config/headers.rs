@@ -9,9 +9,9 @@ use komainu_proto::http::split_header;
 use crate::proxy::model::HaproxyConfigModel;
 use crate::proxy::quote::quote;
 
-/// Common header names in their conventional case. HAProxy converts all names to lower case, which
-/// some HTTP/1.1 clients and servers do not understand, although names are case-insensitive (RFC
-/// 9110 §5.1).
+/// Common header names in their conventional case. HAProxy converts all names to lower case. Header
+/// names are case-insensitive (RFC 9110 §5.1), but some HTTP/1.1 clients and servers require the
+/// conventional case.
 const CANONICAL_HEADER_NAMES: &str = "Accept Accept-Charset Accept-Encoding Accept-Language Accept-Ranges Access-Control-Allow-Credentials \
     Access-Control-Allow-Headers Access-Control-Allow-Methods Access-Control-Allow-Origin Access-Control-Expose-Headers \
     Access-Control-Max-Age Access-Control-Request-Headers Access-Control-Request-Method Age Allow Authorization Cache-Control Connection \
@@ -86,8 +86,8 @@ pub fn render_configured_header_rules(out: &mut String, http: &Http) {
             let value = quote(&value.replace('%', "%%"));
             let _ = writeln!(out, "  http-{direction} {action}-header {name} {value}");
             if direction == "response" {
-                // Also add the header to responses that HAProxy generates itself, unless they
-                // already have it. A sorry page therefore keeps its own `Cache-Control` header.
+                // Also add the header to HAProxy's own responses if it is missing there. The error
+                // page for an unavailable service therefore keeps its own `Cache-Control` header.
                 let found = quote(&format!("res.hdr({plain})"));
                 let unless_present =
                     if is_first { format!(" !{{ {found} -m found }}") } else { String::new() };

@@ -27,8 +27,9 @@ const LOGIN_HEADER_PREFIXES: [&str; 7] = [
     "x-forwarded-groups",
     "x-forwarded-preferred",
 ];
-/// The maximum number of `-` and `_` separators in a header name whose alternative spellings (such
-/// as `X_User` for `X-User`) are removed. Each separator doubles the number of HAProxy rules.
+/// The maximum number of `-` and `_` separators in a header name. Up to this limit, the proxy
+/// removes alternative spellings such as `X_User` for `X-User`. Each separator doubles the number
+/// of HAProxy rules.
 const MAX_HEADER_NAME_SEPARATORS: usize = 4;
 const IF_HEADER_NAME_HAS_UNDERSCORE: &str = " if { var(txn.has_underscore) -m found }";
 
@@ -86,7 +87,7 @@ fn render_forwarded_headers(out: &mut String, listener: &Listener, port: u16) {
     }
 }
 
-/// Writes the backend rules that remove the headers which name an authenticated user.
+/// Writes the backend rules that remove login headers. Such headers name an authenticated user.
 pub fn remove_login_headers(out: &mut String) {
     for prefix in LOGIN_HEADER_PREFIXES {
         // The frontend has already removed the spellings of `X-Forwarded-*` that use underscores.
@@ -99,9 +100,9 @@ pub fn remove_login_headers(out: &mut String) {
     }
 }
 
-/// Writes the backend rules that remove alternative spellings (such as `X_User` for `X-User`) of
-/// every header that a service sets or removes. These rules come last, so that custom HAProxy lines
-/// can still read such a header.
+/// Writes the backend rules that remove alternative header spellings, such as `X_User` for
+/// `X-User`. The rules cover every request header that the service sets or removes. They come last,
+/// so that custom HAProxy lines can still read those spellings.
 pub fn render_delete_header_name_variants(out: &mut String, http: &Http) {
     let names = http.request_headers.iter().filter_map(|text| Some(split_header(text)?.0.to_owned()));
     let names = names.chain(custom_lines::replaced_or_removed_headers(&http.haproxy));
@@ -117,8 +118,8 @@ fn render_delete_header(out: &mut String, name: &str, match_method: &str) {
     let _ = writeln!(out, "  http-request del-header {}{match_method}{when}", quote(name));
 }
 
-/// Returns `name` with every combination of `-` and `_` as its separators. Returns nothing if it
-/// has more than [`MAX_HEADER_NAME_SEPARATORS`].
+/// Returns every spelling of `name` with `-` or `_` as separators. The result is empty if `name`
+/// has more than [`MAX_HEADER_NAME_SEPARATORS`] separators.
 fn header_name_variants(name: &str) -> Vec<String> {
     if name.matches(['-', '_']).count() > MAX_HEADER_NAME_SEPARATORS {
         return Vec::new();

@@ -1,4 +1,5 @@
-//! Renders the rules that rewrite request paths (`backend_path`) and the redirects of backends.
+//! Renders the rules that rewrite request paths (`backend_path`). Also renders the rules that
+//! rewrite redirects from backends.
 
 use std::fmt::Write as _;
 
@@ -7,16 +8,16 @@ use komainu_proto::domain::Http;
 
 use crate::proxy::quote::quote;
 
-/// Rules that remove the backend's own port from a redirect. nginx and Apache redirect `/docs` to
-/// `http://HOST:8080/docs/`, with the port that they listen on. `http://HOST:8080//x/` is left
-/// unchanged, because a browser would read `//x/` as another host.
+/// Rules that remove the backend's own port from a redirect. nginx and Apache include their
+/// listening port when they redirect `/docs` to `http://HOST:8080/docs/`. The rules leave
+/// `http://HOST:8080//x/` unchanged, because a browser would read `//x/` as another host.
 const STRIP_PORT_FROM_REDIRECT_RULES: &str = "  http-response set-var(txn.sent_to) res.fhdr(location),field(3,/),lower if { res.fhdr(location) -m beg http:// https:// }\n  \
                                 http-response set-var-fmt(txn.own) %[var(txn.host)]:%[bc_dst_port] if { var(txn.sent_to) -m found }\n  \
                                 http-response set-header Location /%[res.fhdr(location),field(4,/,0)] if { var(txn.sent_to) -m found } \
                                 { var(txn.sent_to),strcmp(txn.own) eq 0 } !{ res.fhdr(location),field(4,/,0) -m beg / '\\' }\n";
 
-/// Writes the rules that replace the path prefix in requests, and restore it in responses
-/// (`script.lua`).
+/// Writes the rules that replace the path prefix in requests. The rules also restore the original
+/// prefix in responses (`script.lua`).
 pub fn render_path_rewrite_rules(out: &mut String, http: &Http) {
     let Some(backend_path) = &http.backend_path else {
         *out += STRIP_PORT_FROM_REDIRECT_RULES;

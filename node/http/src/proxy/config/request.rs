@@ -1,5 +1,5 @@
-//! Validates a request before any routing or access rule sees it: its target, its host and the
-//! address of its client.
+//! Validates a request's target, host and client address. These rules run before all routing and
+//! access rules.
 
 use std::fmt::Write as _;
 
@@ -24,9 +24,9 @@ pub fn render_initial_request_rules(out: &mut String, listener: &Listener) {
     }
 }
 
-/// Walks `X-Forwarded-For` from its last entry, for as long as the current address is a trusted
-/// proxy. The walk stops at the first entry that is not an address, because everything before that
-/// entry may come from the client.
+/// Writes the rules that find the client's address in `X-Forwarded-For`. They read the entries from
+/// right to left while the current address is a trusted proxy. They stop at an entry that is not an
+/// address, because the client may have supplied all earlier entries.
 fn render_real_client_ip_rules(out: &mut String, listener: &Listener) {
     for network in &listener.trusted_proxies {
         let _ = writeln!(out, "  acl is-trusted-proxy src {network}");

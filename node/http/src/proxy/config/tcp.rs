@@ -26,8 +26,8 @@ const RETRY_PAUSE_MS: u32 = 1000;
 /// The fields of an access log line that follow the time and the service.
 const ACCESS_LOG_FIELDS: &str = r#""server":"%s","client":"%ci","client_port":%cp,"received_bytes":%U,"bytes":%B,"queue_ms":%Tw,"connect_ms":%Tc,"total_ms":%Tt,"end":"%ts""#;
 
-/// Writes all sections of the services in mode `tcp`. They must be the last ones, because they
-/// replace the defaults.
+/// Writes all HAProxy sections for the services in mode `tcp`. These sections must come last,
+/// because they start a new `defaults` section.
 pub fn render_services(
     out: &mut String,
     model: &HaproxyConfigModel,
@@ -73,8 +73,8 @@ pub fn render_services(
     }
 }
 
-/// Returns the client timeout, which applies until the backend has accepted the connection. The
-/// timeout must not expire while the client waits in the queue or for connection retries.
+/// Returns the client timeout for connection setup, which ends when the backend accepts the
+/// connection. The timeout must cover the time in the queue and all connection retries.
 fn connection_setup_timeout_ms(pool: &Pool) -> u32 {
     let attempts = pool.proxy_settings.retries.unwrap_or(DEFAULT_RETRIES) + 1;
     HANDSHAKE_TIMEOUT_MS
@@ -112,7 +112,8 @@ fn rate_limit_stick_table_name(pool: &Pool) -> String {
 
 fn render_access_log(out: &mut String, pool: &Pool) {
     if pool.proxy_settings.access_log {
-        // Validation restricts names to characters that neither JSON nor a log format escapes.
+        // Service names need no escaping in JSON or in a log format, because validation restricts
+        // their characters.
         let format = format!(r#"{{"at_unix_ms":%Ts%ms,"service":"{}",{ACCESS_LOG_FIELDS}}}"#, pool.name);
         let _ = writeln!(out, "  log stderr format raw daemon\n  log-format {}", quote(&format));
     }

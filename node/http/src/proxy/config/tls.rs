@@ -96,8 +96,8 @@ impl TlsFiles {
     }
 }
 
-/// Returns the `crt-list` options that keep a host name from inheriting the listener's default TLS
-/// settings.
+/// Returns the `crt-list` options that override the listener's default TLS settings. Without them,
+/// a host name would inherit those settings.
 fn crt_list_tls_overrides(tls: &ClientTls, default_tls: &ClientTls) -> String {
     let mut options = String::new();
     if tls.profile.is_none() && default_tls.profile.is_some() {
@@ -123,8 +123,8 @@ pub fn ignored_verify_errors(listener: &Listener) -> &'static str {
     }
 }
 
-/// Writes the rules that reject a request whose host differs from the server name of the handshake.
-/// Status 421 makes browsers open a new connection (RFC 9110 §15.5.20).
+/// Writes the rules that compare a request's host with the TLS server name (SNI). A mismatch gets
+/// status 421, which makes browsers open a new connection (RFC 9110 §15.5.20).
 ///
 /// A server name with a trailing dot counts as different: it matches no line of the certificate
 /// list, so that handshake used the default settings.
@@ -134,9 +134,9 @@ pub fn require_matching_sni(out: &mut String) {
 }
 
 /// Writes the rules that reject a request if its client certificate was verified against another
-/// service's CA. For example, this service serves `*.example.com`, and another service with its own
-/// `client_ca` serves some paths of `api.example.com`. Requests for the other paths of that host
-/// reach this service.
+/// service's CA. For example, this service serves `*.example.com`. Another service has its own
+/// `client_ca` and serves some paths of `api.example.com`. Requests for the other paths of
+/// `api.example.com` then reach this service.
 pub fn deny_client_ca_mismatch(out: &mut String, model: &HaproxyConfigModel, pool: &Pool) {
     for host in hosts_with_different_client_ca(model, pool) {
         let (variable, name) = match host.strip_prefix("*.") {

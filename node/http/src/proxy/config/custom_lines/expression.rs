@@ -114,8 +114,8 @@ pub fn translate_acl_criterion_and_patterns(words: &[String]) -> Result<Vec<Stri
     })?;
     check_patterns(patterns)?;
     let mut output = words.to_vec();
-    // Insert `--` before the patterns. Otherwise HAProxy would read the first pattern as a
-    // converter if a converter of that name exists.
+    // Insert `--` before the patterns. Otherwise HAProxy could mistake the first pattern for a
+    // converter of the same name.
     if patterns.first().is_some_and(|first| first.starts_with(|c: char| c.is_ascii_lowercase())) {
         output.insert(1, "--".to_owned());
     }

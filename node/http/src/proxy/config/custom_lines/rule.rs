@@ -162,9 +162,8 @@ fn consume_rule_options(mut words: &[String], options: RuleOptionSyntaxTable) ->
     while let [word, rest @ ..] = words
         && let Some((name, arguments)) = options.iter().find(|(name, _)| name == word)
     {
-        // Reject file-loading keywords even when they appear as the value of another option.
-        // Release 0.4.0 rejects such lines, so its nodes would suspend the service during an
-        // upgrade.
+        // Reject file-loading keywords even as the value of another option. Release 0.4.0 rejects
+        // such lines. During an upgrade, nodes on that release would therefore suspend the service.
         if let Some(value) =
             rest.iter().take(arguments.len()).find(|v| FILE_LOADING_OPTIONS.contains(&v.as_str()))
         {

@@ -39,7 +39,8 @@ pub fn split(line: &str) -> Result<Vec<String>, String> {
         current.get_or_insert_default().push(next);
     }
     words.extend(current);
-    // HAProxy treats an empty word as the end of the line. That is harmless only at the real end.
+    // HAProxy treats an empty word as the end of the line. Empty words are therefore harmless only
+    // if no other word follows.
     while words.pop_if(|word| word.is_empty()).is_some() {}
     if words.iter().any(String::is_empty) {
         return Err("HAProxy would ignore everything after an empty argument".to_owned());
