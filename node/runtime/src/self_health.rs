@@ -1,5 +1,5 @@
-//! Decides whether this node is eligible to own a VIP group, based on its links, its data path and
-//! its connectivity on the service network.
+//! Decides whether this node is eligible to own a VIP group. The decision depends on the node's
+//! links, its data path and its connectivity on the service network.
 //!
 //! The cluster layer sends the result in every heartbeat, and the leader moves groups away from a
 //! node that is running but ineligible. If the whole node dies, its lease expires instead.
@@ -36,8 +36,9 @@ use crate::planner::same_prefix;
 /// handover and announcement, so detection should take no longer than a lease. The check is cheap
 /// because the data path keeps the link state in memory.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// The longest pause of the link checks while the node is healthy and nothing signals a change. It
-/// must stay below the two seconds for which the data path promises to signal every change.
+/// The longest pause between link checks on a healthy node. A change notification ends the pause
+/// early. The value must stay below two seconds, because the data path guarantees notifications
+/// only for that long.
 const MAX_LINK_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// The interval between gateway checks. With [`FAILURES_UNTIL_GATEWAY_DOWN`], a dead gateway is detected in 1.5 s.
 /// Faster detection would move groups because of one lost ping.
@@ -137,8 +138,8 @@ pub struct GatewayReachability {
     change_signal: Arc<HealthChangeSignal>,
 }
 
-/// Wakes the paused link check loop. If the loop is not paused, the signal is stored and ends the
-/// next pause.
+/// Wakes the link check loop from a pause. If the loop is not paused, the wake-up is stored and
+/// ends the next pause.
 #[derive(Debug, Default)]
 struct HealthChangeSignal(Notify);
 
@@ -178,14 +179,15 @@ impl GatewayReachability {
 }
 
 impl ArbiterStatus {
-    /// Returns whether this node has a host to probe for connectivity, but that host is not known
-    /// to be up. The node's health may then depend on the results of the other balancers.
+    /// Returns true if this node has a host to probe for connectivity, and that host is not known
+    /// to be up. This node's health may then depend on the probe results of the other balancers.
     fn is_connectivity_unconfirmed(&self) -> bool {
         self.arbiter.is_some() && self.health != Some(Health::Up)
     }
 
-    /// Returns whether the arbiter responds, or `None` if there is no arbiter or the result is
-    /// inconclusive. `others_reach` returns whether another balancer reaches its own arbiter.
+    /// Returns whether the arbiter (the host that this node probes for connectivity) responds.
+    /// Returns `None` if there is no arbiter or the result is inconclusive. `others_reach` returns
+    /// whether another balancer reaches its own arbiter.
     fn is_reachable(&self, others_reach: impl FnOnce() -> bool) -> Option<bool> {
         let health = self.health.unwrap_or(Health::Unknown);
         match (self.arbiter.as_ref()?, health) {

@@ -23,8 +23,8 @@ const TCP_ESTABLISHED: &str = "01";
 /// The shortest and the longest interval between two scans.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(120);
-/// The interval between two scans for uplinks is the duration of the last scan multiplied by this
-/// factor, because a scan reads all TCP sockets and routes of the machine.
+/// The interval between scans for uplinks, as a multiple of the last scan's duration. Scans can be
+/// expensive, because they read all of the machine's TCP sockets and routes.
 const INTERVAL_TO_SCAN_TIME_RATIO: u32 = 100;
 
 /// A sign that an interface leads to a router. The strongest sign sorts first.
@@ -32,10 +32,10 @@ const INTERVAL_TO_SCAN_TIME_RATIO: u32 = 100;
 pub enum UplinkEvidence {
     /// A BGP session with this directly connected neighbour.
     BgpSession(IpAddr),
-    /// The interface has a default route with the same metric as the default route of a data path
-    /// interface.
+    /// The interface has a default route, and a data path interface has a default route with the
+    /// same metric.
     EqualCostDefaultRoute,
-    /// Any other default route, as a management interface often has.
+    /// The interface has some other default route. Management interfaces often have one.
     DefaultRoute,
 }
 
@@ -65,8 +65,8 @@ impl UnlistedUplink {
     }
 }
 
-/// Returns this machine's uplinks that are not among the data path's interfaces `listed`. This
-/// function blocks.
+/// Returns the uplinks that the data path does not use. `listed` holds the data path's interfaces.
+/// This function blocks.
 ///
 /// # Errors
 /// Fails if the kernel's interfaces or routes cannot be read.

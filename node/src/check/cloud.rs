@@ -12,7 +12,7 @@ const HOOK_DIRS: [&str; 2] = ["/usr/share/komainu/hooks", "/usr/local/share/koma
 const AZURE_ASSET_TAG: &str = "7783-7084-3265-9085-8269-3286-77";
 
 words! {
-    /// A cloud provider on whose network plain ARP does not move an address.
+    /// A cloud provider whose network does not let plain ARP move an address.
     Cloud, "cloud" {
         /// Amazon Web Services.
         Aws = "aws",
@@ -26,8 +26,8 @@ words! {
 }
 
 impl Cloud {
-    /// Returns the cloud whose network `interface` is attached to. Returns `None` for virtual
-    /// interfaces, such as those of containers.
+    /// Returns the cloud provider of the network on `interface`. Returns `None` for a virtual
+    /// interface, such as a container's.
     pub fn detect_for_interface(interface: &str) -> Option<Cloud> {
         let device = Path::new("/sys/class/net").join(interface).join("device");
         device.exists().then(|| Self::from_dmi(Path::new("/sys/class/dmi/id")))?
@@ -44,8 +44,8 @@ impl Cloud {
         }
     }
 
-    /// Returns the path of this cloud's owner hook, or `None` if this cloud needs no hook because
-    /// announcements move its addresses.
+    /// Returns the path of this cloud's owner hook. Returns `None` if the cloud needs no hook,
+    /// because announcing an address is enough to move it.
     pub fn owner_hook_path(self) -> Option<PathBuf> {
         let place = HOOK_DIRS.iter().find(|place| Path::new(place).exists()).unwrap_or(&HOOK_DIRS[0]);
         (self != Cloud::Google).then(|| Path::new(place).join(self.as_str()))

@@ -42,8 +42,8 @@ pub(super) fn check_directories(
             return Err(finding);
         }
         match test_directory_write(dir) {
-            // Accept a permission error in a directory that systemd creates, because systemd
-            // assigns that directory to the service's user at start.
+            // Ignore a permission error if systemd creates the directory. systemd makes the
+            // service's user the directory's owner when the service starts.
             Err((_, error))
                 if error.kind() == io::ErrorKind::PermissionDenied
                     && unit.is_some_and(|unit| unit.is_in_systemd_created_dir(dir)) =>

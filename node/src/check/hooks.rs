@@ -8,8 +8,8 @@ use komainu_config::NodeConfig;
 use super::systemd_unit::{PathAccess, SystemdUnit};
 use super::{Finding, FindingLevel, MachineCheckCaller};
 
-/// Checks that the daemon can execute each hook. An unusable hook fails `komainu check`, but is
-/// only a warning at startup, because a node without its hooks can still serve its groups.
+/// Checks that the daemon can execute each hook. An unusable hook fails `komainu check`. At startup
+/// it is only a warning, because the node can serve its groups without hooks.
 pub(super) fn check_hooks(
     config: &NodeConfig,
     caller: MachineCheckCaller,

@@ -93,8 +93,8 @@ pub fn setup_blockers(config: &NodeConfig) -> Vec<Finding> {
     findings
 }
 
-/// Runs all machine checks. `unit` is the systemd unit that will run the daemon, if the caller is
-/// not the daemon itself.
+/// Runs all machine checks. `unit` is the systemd unit that will run the daemon. The daemon itself
+/// passes no unit.
 fn run_checks(config: &NodeConfig, asker: MachineCheckCaller, unit: Option<&SystemdUnit>) -> Report {
     let mut findings =
         vec![Finding::ok("node file", format!("{} is valid", config.config_file_path.display()))];
@@ -119,7 +119,8 @@ fn run_checks(config: &NodeConfig, asker: MachineCheckCaller, unit: Option<&Syst
         machine::check_rp_filter(&lane, &mut findings);
         machine::check_default_route(&lane, &mut findings);
         check_network(config, &mut findings);
-        // A daemon that already runs with this node file is expected to hold its interfaces.
+        // Skip this check if a daemon already runs with this node file. That daemon is expected to
+        // hold the interface locks.
         if !running {
             findings.extend(interface_lock::check_interfaces_not_in_use(&data_path_interfaces(config)));
         }
@@ -152,8 +153,8 @@ pub fn data_path_config(config: &NodeConfig) -> Option<AfPacketConfig> {
     Some(lane)
 }
 
-/// Returns the ports of the daemon's listeners that bind a wildcard address, and so also accept
-/// connections to a local VIP. The cluster ports never bind a wildcard address.
+/// Returns the ports on which the daemon listens with a wildcard address. These listeners also
+/// accept connections to a local VIP. The cluster ports never use a wildcard address.
 fn wildcard_listener_ports(config: &NodeConfig) -> Vec<(Protocol, u16)> {
     let admin = config.admin.as_ref().map(|admin| admin.listen);
     let console = config.console.as_ref().map(|console| console.listen);
@@ -193,8 +194,7 @@ fn choose_data_path(
     })
 }
 
-/// Checks the owner hook, and warns if there are signs that ARP cannot move addresses on the
-/// service network.
+/// Checks the owner hook. Warns if ARP seems unable to move addresses on the service network.
 fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
     let Some(service) = &config.service_network else { return };
     if let Some(hook) = &config.owner_hook {
@@ -235,8 +235,8 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Reports how a pair without a witness reacts to the loss of its peer, and warns if it lacks a
-/// gateway.
+/// Reports how a node in a two-node cluster without a witness reacts when it loses its peer. Warns
+/// if the node needs a gateway for that and has none.
 fn check_two_node_setup(config: &NodeConfig, findings: &mut Vec<Finding>) {
     let Some(cluster) = config.cluster.as_ref().filter(|_| pair::is_two_node_cluster(config)) else { return };
     let text = match (cluster.two_node_policy, pair::gateway_to_probe(config, None)) {

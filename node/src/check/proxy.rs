@@ -1,5 +1,5 @@
-//! Checks that HAProxy, which services in mode `http` need, is installed, recent enough and can be
-//! started by the daemon.
+//! Checks that HAProxy is installed and recent enough, and that the daemon can start it. Services
+//! in mode `http` need HAProxy.
 
 use komainu_http::proxy::confinement;
 use komainu_http::proxy::process;
@@ -12,8 +12,8 @@ use super::Finding;
 use super::systemd_unit::SystemdUnit;
 
 const HAPROXY_CHECK_LABEL: &str = "haproxy";
-/// `CAP_KILL`, `CAP_SETGID` and `CAP_SETUID` (capabilities(7)), which root needs to start HAProxy
-/// as another user and to stop it.
+/// `CAP_KILL`, `CAP_SETGID` and `CAP_SETUID` (capabilities(7)). Root needs these capabilities to
+/// start HAProxy as another user and to stop it.
 const REQUIRED_CAPABILITIES: [u32; 3] = [5, 6, 7];
 const FIREWALL_ADVICE: &str = "allow incoming traffic to 240.0.0.0/8 and fd6b:6f6d:6169::/48; with nftables, \
     add the rules `ip daddr 240.0.0.0/8 accept` and `ip6 daddr fd6b:6f6d:6169::/48 accept` to the input \
@@ -71,7 +71,7 @@ fn check_firewall() -> Result<(), ProblemAndRemedy> {
 
 /// Checks that the daemon has the privileges to start HAProxy.
 fn check_privileges(unit: Option<&SystemdUnit>) -> Result<(), ProblemAndRemedy> {
-    // A daemon that is not root runs HAProxy as its own user.
+    // If the daemon is not root, HAProxy runs as the same user as the daemon.
     if !unit.map_or_else(|| nix::unistd::geteuid().is_root(), SystemdUnit::is_root) {
         return Ok(());
     }

@@ -5,8 +5,8 @@ use std::fmt;
 use komainu_packet::lane::kernel::DataPathChoice;
 use serde::Serialize;
 
-/// Whether the checks are run by `komainu check` or by the starting daemon. An already running
-/// daemon is an error only in the second case.
+/// Who runs the checks: `komainu check` or the starting daemon. Only the starting daemon treats an
+/// already running daemon as an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineCheckCaller {
     /// An operator who runs `komainu check`.

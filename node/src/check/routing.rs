@@ -10,8 +10,8 @@ use super::Finding;
 /// The subject of the finding about the routing daemon.
 pub const ROUTING_DAEMON_CHECK_LABEL: &str = "routing daemon";
 
-/// Checks the configured or detected routing daemon. A problem is a warning only if the node file
-/// names the daemon.
+/// Checks the configured or detected routing daemon. A problem is reported as a warning only if the
+/// node file explicitly configures the routing daemon.
 pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
     let (daemon, sessions) = monitor::query_sessions_blocking(routing)?;
     let (text, action) = match sessions {

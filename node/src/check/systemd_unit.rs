@@ -156,7 +156,8 @@ impl SystemdUnit {
         Some(Finding::fail(field, text, action))
     }
 
-    /// Checks the unit itself, and that it lets the daemon read the files that it needs.
+    /// Checks the systemd unit's own settings. Also checks that the unit lets the daemon read all
+    /// required files.
     pub(super) fn check_unit(&self, config: &NodeConfig, findings: &mut Vec<Finding>) {
         let file = self.unit_file.display();
         findings.push(Finding::ok(
@@ -286,9 +287,9 @@ fn capability_set(names: &str) -> CapabilitySet {
     names.filter_map(|name| CapabilitySet::from_name(&name.to_uppercase())).collect()
 }
 
-/// Returns whether the service may open the TUN device, through which the tc hook passes frames to
-/// user space (`systemd.resource-control(5)`). `ProtectClock=yes` needs no check: in the versions
-/// where it restricts devices, it appears as a `DeviceAllow` line.
+/// Returns whether the service may open the TUN device (`systemd.resource-control(5)`). The tc hook
+/// passes frames to user space through this device. `ProtectClock=yes` needs no separate check,
+/// because systemd shows any resulting device restriction as a `DeviceAllow` line.
 fn may_open_tun<'a>(get: impl Fn(&str) -> &'a str) -> bool {
     let allowed: Vec<&str> = get("DeviceAllow").split_whitespace().collect();
     let is_closed = get("PrivateDevices") == "yes"
@@ -366,8 +367,8 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
 mod tests {
     use super::*;
 
-    /// Returns the output of `systemctl show` (systemd 252) for the current unit file, or for that
-    /// of an earlier release if `is_old` is true.
+    /// Returns sample output of `systemctl show` (systemd 252). If `is_old` is true, the output
+    /// describes an earlier release's unit file instead of the current one.
     fn sample_systemctl_output(is_old: bool) -> String {
         let rights = "cap_net_admin cap_net_raw cap_ipc_lock cap_sys_nice cap_perfmon cap_bpf";
         let differs = if is_old {

@@ -23,8 +23,8 @@ use super::output::Output;
 use super::status::{self, POLL_INTERVAL};
 use super::version_compatibility;
 
-/// A drain is complete after this many consecutive polls find no connections. One poll is not
-/// enough, because it can miss a connection that is moving between the backend's counters.
+/// A drain is complete after this many consecutive polls find no connections. A single poll can
+/// miss a connection while it moves from one of the backend's counters to another.
 const ZERO_FLOW_POLLS_UNTIL_DRAINED: u32 = 2;
 
 /// Runs a `komainu backend` subcommand.
@@ -190,8 +190,8 @@ fn find_selected_backends<'a>(
     all.filter(|(service, backend)| selector.matches(&service.name, backend)).collect()
 }
 
-/// Gives a backend several addresses. Its primary address is the one in the address family of
-/// `vip`.
+/// Assigns several addresses to a backend. The address in the same family as `vip` becomes the
+/// primary address.
 ///
 /// # Errors
 /// Returns the first address whose port differs from the backend's.
@@ -210,7 +210,8 @@ pub(super) fn assign_backend_addresses(
     })
 }
 
-/// Checks that a backend may be added without a port, which only a service on a port range allows.
+/// Checks that a backend may be added without a port. This is allowed only if the service has a
+/// port range.
 fn check_port_may_be_omitted(
     state: &StatusResponse,
     name: &BackendName,
@@ -317,8 +318,8 @@ fn drain_progress(state: &StatusResponse, selector: &BackendSelector) -> Result<
     })
 }
 
-/// Returns the backends that are still in use on the drained backend's machine, and a message that
-/// says whether it is safe to stop that machine.
+/// Returns the backends that are still in use on the same machine as the drained backend. Also
+/// returns a message that says whether the machine can be stopped safely.
 fn format_safe_to_stop_advice(state: &StatusResponse, selector: &BackendSelector) -> (Vec<String>, String) {
     let machines: BTreeSet<IpAddr> =
         find_selected_backends(state, selector).iter().filter_map(|(_, b)| b.address.parse().ok()).collect();
@@ -334,9 +335,9 @@ fn format_safe_to_stop_advice(state: &StatusResponse, selector: &BackendSelector
     (needed_by, text)
 }
 
-/// Waits until a drain has finished. Returns [`CliError::DrainDeadlineExceeded`] if the deadline closed
-/// connections. The wait survives a failover, because the drain is replicated and any node can
-/// report it.
+/// Waits until a drain has finished. Returns [`CliError::DrainDeadlineExceeded`] if connections
+/// were closed at the deadline. The wait survives a failover, because the drain state is replicated
+/// to every node.
 async fn wait_for_drain(
     client: &mut Client,
     output: &Output,

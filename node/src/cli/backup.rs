@@ -299,8 +299,8 @@ async fn restore(
                 format_duration(invited.valid_ms),
                 invited.code
             )),
-            // Print the error and continue with the next peer. No join code is issued for a peer
-            // that is already running, or that joined after this node file was written.
+            // Print the error and continue with the next peer. A peer gets no join code if it is
+            // already running. It also gets none if it joined after this node file was written.
             Err(CliError::Failed(lines)) => output.print_progress(&format!("{name}: {}", lines.join("; "))),
             Err(CliError::NotFound(line)) => output.print_progress(&format!("{name}: {line}")),
             Err(other) => return Err(other),
@@ -313,10 +313,9 @@ async fn restore(
     })
 }
 
-/// Returns the other nodes of the restored cluster: first the peers in the node file, then the
-/// members that joined later. Peers keep their IDs from the node file. A peer is matched to a
-/// member in the backup by address first, because a replacement machine has the same address but a
-/// new ID.
+/// Returns the other nodes of the restored cluster: first the node file's peers, then the members
+/// that joined later. Peers keep their IDs from the node file. Peers are matched to the backup's
+/// members by address before ID, because a replacement machine keeps the address but gets a new ID.
 fn other_nodes_of_restored_cluster(
     config: &NodeConfig,
     members: &[SavedMember],
@@ -497,8 +496,8 @@ async fn restore_acme_orders(
     Ok(())
 }
 
-/// Restores the revocations of admin certificates. They are restored first, because the nodes
-/// accept the revoked certificates until then.
+/// Restores the list of revoked admin certificates. This step comes first, because the nodes accept
+/// those certificates until the list is restored.
 async fn restore_revocations(
     client: &mut Client,
     output: &Output,

@@ -233,7 +233,7 @@ fn last_balancer_warning(state: &StatusResponse, name: &str) -> Vec<String> {
     if owned.is_empty() { Vec::new() } else { vec![warning] }
 }
 
-/// Prints the risks of standalone mode and, if `yes` is set, makes the queried node enter it.
+/// Prints the risks of standalone mode. If `yes` is set, forces the queried node into that mode.
 async fn force_standalone(client: &mut Client, output: &Output, yes: bool) -> Result<(), CliError> {
     let mut admin = client.admin_grpc_client.clone();
     let answer =

@@ -1,5 +1,5 @@
-//! Tab completion of the names of services, backends and other objects. The shell runs this binary,
-//! which queries the node that the command line selects. No names are offered if that node does not
+//! Tab completion for the names of services, backends and other objects. The shell runs this
+//! binary, which asks the selected node for the names. No names are offered if the node does not
 //! respond quickly.
 
 use std::ffi::OsString;

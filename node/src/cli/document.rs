@@ -51,8 +51,7 @@ pub struct ConfigSubmission<'a> {
     pub document: &'a domain::Document,
     /// The options for applying the configuration, such as `--dry-run`.
     pub options: ChangeOptions,
-    /// True if the user exported revision `options.if_revision` and edited it to produce this
-    /// configuration.
+    /// True if this configuration is the user's edited export of revision `options.if_revision`.
     pub is_edit_of_exported_revision: bool,
 }
 
@@ -186,8 +185,8 @@ pub async fn rollback(client: &mut Client, output: &Output, revision: Option<u64
     print_change_result(output, change, false)
 }
 
-/// Prints a configuration as TOML or JSON. Drained and disabled states appear as comments unless
-/// `--states` is given, because the exported file is usually applied again after the maintenance
+/// Prints a configuration as TOML or JSON. Without `--states`, drained and disabled states appear
+/// only as comments. The reason is that users usually apply the exported file after the maintenance
 /// has ended.
 ///
 /// # Errors

@@ -17,8 +17,8 @@ use super::connect::Client;
 use super::document;
 use super::output::Output;
 
-/// The text that is shown as the summary of the oldest revision, whose predecessor has been
-/// discarded.
+/// The placeholder summary for the oldest revision. Its changes are unknown, because the previous
+/// revision has been discarded.
 const NO_PREVIOUS_REVISION_TEXT: &str = "unknown: the previous revision is no longer available";
 
 /// A revision as `--json` prints it.

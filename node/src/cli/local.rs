@@ -31,8 +31,8 @@ pub fn run_daemon(file: &Path) -> Result<ExitCode, CliError> {
     Ok(status)
 }
 
-/// Reports why the daemon exited: as a log record if the log format is JSON, and otherwise as a
-/// plain error line. Both go through the log writer, so that a full stderr pipe cannot delay the
+/// Reports why the daemon exited. The reason is a log record in the JSON log format, and a plain
+/// error line otherwise. Both go through the log writer, so a full stderr pipe cannot delay the
 /// exit.
 fn report_daemon_exit_error(format: LogFormat, error: &FatalDaemonError) -> ExitCode {
     for line in error.to_string().lines() {
@@ -67,9 +67,9 @@ pub fn check_cluster_config_file(output: &Output, file: &Path) -> Result<ExitCod
     Ok(if report.has_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Detaches the eBPF programs that terminated daemons left on any interface. It first waits for one
-/// lease duration, because these programs may keep forwarding while another node takes over. It
-/// then runs the `on_loss` hooks that the daemon did not run.
+/// Detaches the eBPF programs of terminated daemons from all interfaces. The command first waits
+/// for one lease duration, because these programs may keep forwarding during a takeover. Finally,
+/// it runs any outstanding `on_loss` hooks.
 ///
 /// # Errors
 /// The daemon is running, or a system call fails.
@@ -94,8 +94,8 @@ pub fn detach_leftover_ebpf_programs(output: &Output, file: &Path) -> Result<(),
     if let Some(service) = &config.service_network {
         // If the interface no longer exists, its routes are already gone.
         let _ = ProxyRoutes::new(&service.interface).and_then(|mut routes| routes.remove_all());
-        // Stop blocking traffic to the VIPs only if the daemon did not fail. systemd restarts a
-        // failed daemon, and its VIPs must stay blocked until then.
+        // Unblock traffic to the VIPs only if the daemon did not fail. systemd restarts a failed
+        // daemon, and the VIPs must stay blocked until that restart.
         if !std::env::var("SERVICE_RESULT").is_ok_and(|result| result != "success") {
             let failed = |error| CliError::new(format!("failed to list the network interfaces: {error}"));
             removed += komainu_packet::lane::remove_fence().map_err(failed)?;

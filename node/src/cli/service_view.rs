@@ -128,8 +128,8 @@ pub async fn print_service_details(client: &mut Client, output: &Output, name: &
     })
 }
 
-/// Returns the configured services by name. The map is empty if the node runs a later release whose
-/// configuration this version cannot decode.
+/// Returns the configured services by name. The map is empty if this version cannot decode the
+/// configuration, because the node runs a later release.
 async fn fetch_service_configs(client: &Client) -> Result<BTreeMap<String, Service>, CliError> {
     let services = document::fetch_config_if_decodable(client, None).await?.unwrap_or_default().services;
     Ok(services

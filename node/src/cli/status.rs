@@ -108,7 +108,7 @@ pub async fn run_nagios_check(node: &ClientArgs, output: &Output) -> NagiosCheck
     NagiosCheckStatus::Unknown
 }
 
-/// Returns whether the daemon of this node file has any service that needs HAProxy.
+/// Returns whether any service needs HAProxy. Queries the daemon that runs with this node file.
 ///
 /// # Errors
 /// The node file is invalid, or the daemon does not respond.

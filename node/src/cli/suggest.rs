@@ -75,8 +75,8 @@ pub fn object_names_in_command(command: &Command) -> Vec<ObjectNameArgument> {
     }
 }
 
-/// If `error` says that something was not found, replaces it with a suggestion for the first of
-/// `names` that does not exist. Any other error is returned unchanged.
+/// Improves a "not found" error. The new error suggests a correction for the first unknown name in
+/// `names`. Any other error is returned unchanged.
 pub async fn add_suggestion(client: &Client, names: &[ObjectNameArgument], error: CliError) -> CliError {
     if !matches!(error, CliError::NotFound(_)) {
         return error;

@@ -30,8 +30,8 @@ struct UpgradePlan {
     nodes: Vec<UpgradeStep>,
     /// The reasons why no node should be upgraded now, one sentence each.
     obstacles: Vec<String>,
-    /// The reason why a downgrade to the previous release is not possible. `None` if the
-    /// configuration and its history allow it.
+    /// The reason why a downgrade to the previous release is impossible. `None` if the
+    /// configuration and its history allow a downgrade.
     way_back_closed: Option<String>,
 }
 
@@ -52,8 +52,8 @@ impl UpgradePlan {
         let members = state.cluster.iter().flat_map(|cluster| &cluster.members);
         let mut nodes: Vec<UpgradeStep> =
             members.filter(|m| is_cluster_member(m)).map(|m| build_upgrade_step(state, m)).collect();
-        // Upgrade standby balancers first. An owner then hands over to a node that already runs the
-        // new version successfully, and a rollback remains possible.
+        // Upgrade standby balancers first. Each owner can then hand over to a node that has already
+        // run the new version successfully. A rollback also remains possible.
         nodes.sort_by_key(|step| (step.role != Role::Balancer.as_str(), !step.owns.is_empty()));
         let mut plan = UpgradePlan {
             version: VERSION,
@@ -167,8 +167,8 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
     found
 }
 
-/// Returns a reason to postpone the upgrade if services in mode `http` would have no proxy while
-/// `node` restarts. Returns `None` if the queried node does not report the state of the proxies.
+/// Returns a reason to postpone the upgrade if restarting `node` would leave HTTP services without
+/// a proxy. Returns `None` if the queried node does not report the state of the proxies.
 fn check_other_proxy_running(state: &StatusResponse, node: &str) -> Option<String> {
     let members = state.cluster.iter().flat_map(|cluster| &cluster.members).filter(|m| is_cluster_member(m));
     let proxies = members.filter_map(|m| Some((m.name.as_str(), m.proxy_serves?)));
@@ -276,7 +276,7 @@ pub async fn upgrade_local_node(
     })
 }
 
-/// Waits for at most `limit` until no connection uses the proxy of the node `own`.
+/// Waits until the proxy on the node named `own` has no connections. Gives up after `limit`.
 async fn wait_until_proxy_is_drained(
     client: &mut Client,
     output: &Output,
@@ -324,8 +324,8 @@ fn is_proxy_ready(state: &StatusResponse, node: &str) -> bool {
     members.any(|m| m.name == node && m.proxy_serves == Some(true))
 }
 
-/// Waits until a daemon that started after `since` is a healthy member. If the node had a proxy,
-/// the proxy must be ready too.
+/// Waits until the node has restarted and is a healthy cluster member. Only a daemon that started
+/// after `since` counts. If the node had a proxy, the proxy must be ready too.
 async fn wait_until_rejoined(
     node: &ClientArgs,
     own: &str,
@@ -351,8 +351,8 @@ async fn wait_until_rejoined(
             continue;
         };
         let uptime = state.node.as_ref().map_or(0, |node| node.uptime_ms);
-        // Only earlier releases report an uptime of 0, so that value means that the old daemon is
-        // still running.
+        // An uptime of 0 means that the old daemon is still running, because only earlier releases
+        // report 0.
         let is_new = uptime > 0 && Duration::from_millis(uptime) < since.elapsed();
         if is_new {
             match upgrade_blockers(&state).into_iter().next() {

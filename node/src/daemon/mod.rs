@@ -58,16 +58,16 @@ use node::Node;
 /// grace period, and a busy disk may add a second. By default, service managers kill a process
 /// after 90 s.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The extra shutdown time for a node with an owner hook, during which the cloud provider moves the
-/// VIPs to another node. The unit file allows 30 s in total.
+/// A node with an owner hook gets this much extra time to shut down. The cloud provider needs that
+/// time to move the VIPs to another node. The unit file allows 30 s in total.
 const ADDRESS_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the remaining tasks may run after all components have stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of Tokio worker threads. They run health checks, the admin API and log
 /// replication. The data path and the heartbeats have their own threads.
 const MAX_TOKIO_WORKERS: usize = 4;
-/// The soft limit on open files to request if the hard limit allows it. It is far more than is
-/// needed for 256 concurrent health checks and the connections to other nodes.
+/// The desired soft limit on open files, capped by the hard limit. The value is far more than 256
+/// concurrent health checks and the connections to other nodes need.
 const OPEN_FILE_LIMIT: u64 = 65_536;
 
 /// Sets up logging, and runs the node until a signal stops it.
@@ -179,8 +179,8 @@ fn run_startup_checks(config: &NodeConfig) -> Result<Option<DataPathChoice>, Fat
     }
 }
 
-/// Reserves the interfaces to which this process attaches an eBPF program, so that no other daemon
-/// uses them.
+/// Locks the interfaces to which this process attaches an eBPF program. The lock keeps other
+/// daemons from using these interfaces.
 fn claim_interfaces(
     config: &NodeConfig,
     choice: Option<&DataPathChoice>,

@@ -68,8 +68,8 @@ use super::systemd;
 use crate::check::data_path_config;
 use crate::daemon::monitor::Monitor;
 
-/// The interval at which this node decides again whether to ignore failed health checks because one
-/// of its own links is down.
+/// A node may ignore failed health checks while one of its own links is down. It re-evaluates that
+/// decision at this interval.
 const LINK_DOWN_RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A running node.
@@ -78,8 +78,8 @@ pub(super) struct Node {
     data_path: Option<RunningDataPath>,
     /// Sending `true` stops the admin API.
     admin_api_stop_sender: watch::Sender<bool>,
-    /// The admin API task, which ends within a bounded time after `stop_admin`. It is `None` once
-    /// the task has ended.
+    /// The admin API task, or `None` once the task has ended. The task ends within a bounded time
+    /// after `stop_admin` is signalled.
     admin_task: Option<JoinHandle<FatalDaemonError>>,
     tasks: JoinSet<FatalDaemonError>,
     /// Reports the death of this process to the other nodes.
@@ -163,8 +163,8 @@ impl Node {
         );
         let queries = Arc::new(queries);
         let (secret, listen) = (settings.cluster_secret.clone(), settings.node_identity.address);
-        // Encrypt stored data with the cluster secret only if it comes from a file. Otherwise the
-        // secret is random and changes at every start.
+        // Encrypt stored data with the cluster secret only if the secret comes from a file.
+        // Otherwise the secret is random and changes at every start.
         let named = config.cluster.as_ref().is_some_and(|c| c.secret_file.is_some());
         let persistent_secret = named.then(|| secret.clone());
         let deadline = path.as_ref().map(|path| start_route_announcements(config, path)).transpose()?;
@@ -509,8 +509,8 @@ impl Node {
     pub(super) async fn stop(&mut self) {
         let has_proxy = !self.cluster.cluster_view_watch().borrow().state.listeners.is_empty();
         if let Some(d) = self.data_path.as_ref().filter(|_| has_proxy) {
-            // Stop the proxy while this node is still in the cluster, because once a node has left,
-            // the other nodes terminate the connections that use its proxy.
+            // Stop the proxy before this node leaves the cluster. Once a node has left, the other
+            // nodes terminate all connections through that node's proxy.
             self.cluster.step_down().await;
             let proxy = d.proxy.clone();
             let _ = tokio::task::spawn_blocking(move || proxy.stop()).await;
@@ -562,8 +562,8 @@ impl Node {
     }
 }
 
-/// Starts the monitor process. Returns `None` if the node file has no `[cluster]` table, and a
-/// warning on failure.
+/// Starts the monitor process. Returns `None` if the node file has no `[cluster]` table. Returns a
+/// warning if the monitor fails to start.
 fn start_monitor(
     config: &NodeConfig,
     lane: Option<&SharedPacketDataPath>,
@@ -671,8 +671,8 @@ fn start_data_path(
             .with_script_dir(config.health_script_dir.clone())
             .with_tunnels(path.data_path().clone()),
     );
-    // Tracked checks have their own limit on running scripts, so that the scripts of backends cannot
-    // delay a failover.
+    // Tracked health checks have a separate limit on concurrent scripts. Backend health check
+    // scripts therefore cannot delay a failover.
     let tracked_probe = NetworkProber::clone(&probe).with_script_dir(config.health_script_dir.clone());
     let checker = Arc::new(HealthChecker::new(Handle::current(), probe, report, rand::random()));
     Ok(RunningDataPath {
@@ -759,8 +759,8 @@ fn watch_own_health(
     }
 }
 
-/// Passes every new cluster state to the forwarding table installer and the health checker, and
-/// reports the leader and the owned groups to the log and to systemd.
+/// Passes every new cluster state to the forwarding table installer and the health checker. Also
+/// reports the leader and this node's groups, both in the log and to systemd.
 async fn propagate_cluster_state_changes(
     mut views: watch::Receiver<Arc<ClusterView>>,
     to: Option<(Arc<ForwardingTableInstaller>, Arc<HealthChecker>)>,

@@ -1,5 +1,4 @@
-//! Warns about faults of this node that comparing its readiness with that of the other nodes would
-//! not reveal.
+//! Warns about this node's faults that a comparison of the nodes' readiness would miss.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -26,9 +25,9 @@ impl FailedTrials {
     }
 }
 
-/// Adds a warning for each backend of an `all_active` group that is marked up but fails this
-/// balancer's own health checks. Removes any warning that claims that the backend passes its health
-/// check.
+/// Adds a warning for each backend that is marked up but fails this balancer's own health checks.
+/// This applies to `all_active` groups. Removes existing warnings about the backend, if they imply
+/// that its health check passes.
 pub fn add_backend_warnings(warnings: &mut Vec<Warning>, view: &ClusterView, checker: &HealthChecker) {
     let me = view.node.id;
     for (service_name, backend_name) in find_locally_failing_backends(view, checker) {

@@ -136,8 +136,8 @@ impl RoutingDaemonClient {
         if !self.is_running() {
             return Err(format!("{} is down ({} is missing)", self.name(), control_socket.display()));
         }
-        // Run the client as the socket's owner. This process lacks the capability to open other
-        // users' files, even as root.
+        // Run the client as the user who owns the socket. Even as root, this process lacks the
+        // capability to open other users' files.
         let owner = control_socket.metadata().map(|socket| (socket.uid(), socket.gid()));
         let user = owner.ok().filter(|(user, _)| nix::unistd::geteuid().is_root() && *user != 0);
         let socket = self.socket.to_string_lossy();
@@ -173,8 +173,8 @@ fn default_socket(kind: RoutingDaemon) -> PathBuf {
     }
 }
 
-/// Returns the time of day of the last reconfiguration in BIRD's `show status`, or `None` if BIRD's
-/// `timeformat` does not end with a time of day.
+/// Parses BIRD's `show status` and returns the time of day at which BIRD was last reconfigured.
+/// Returns `None` if BIRD's `timeformat` does not end with a time of day.
 fn parse_bird_reconfiguration_time(shown: &str) -> Option<Duration> {
     let line = shown.lines().find(|line| line.starts_with("Last reconfiguration on "))?;
     let parts: Vec<&str> = line.split_whitespace().next_back()?.split(':').collect();

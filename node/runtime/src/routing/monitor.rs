@@ -20,13 +20,14 @@ pub use super::daemon::{RoutingDaemonClient, RoutingSessions, query_sessions_blo
 
 /// The interval between queries to the routing daemon.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the routing daemon may be down before an owner reports that it cannot announce routes.
-/// This is longer than BGP needs to reconnect after a restart (BIRD waits 5 s).
+/// If the routing daemon is down for longer than this, the owner reports that it cannot announce
+/// routes. BGP needs less time to reconnect after a restart (BIRD waits 5 s).
 pub(crate) const SESSION_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// How long a routing daemon may take to announce a new VIP.
 const MAX_VIP_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
-/// Two reconfiguration times that BIRD reports count as separate reconfigurations only if they
-/// differ by more than this. BIRD recomputes the time for each query, so it varies slightly.
+/// The tolerance for comparing the times of BIRD's last reconfiguration. BIRD recomputes this time
+/// for each query, so the value varies slightly. Only a larger difference indicates a new
+/// reconfiguration.
 const RECONFIGURATION_TIME_TOLERANCE: Duration = Duration::from_millis(1100);
 /// The maximum number of routing sessions that a warning lists.
 const MAX_LISTED_SESSIONS: usize = 3;
@@ -39,7 +40,7 @@ pub struct RoutingMonitor(Mutex<RoutingStatus>);
 struct RoutingStatus {
     /// The current warnings about the routing daemon.
     warnings: Vec<Warning>,
-    /// The time since which the routing daemon has had no session with a router, and the reason.
+    /// When and why the routing daemon was first found to have no session with a router.
     announce_failure: Option<(Instant, String)>,
     /// Whether a cluster member runs an older release that does not compare the nodes' readiness.
     has_older_release_member: bool,
@@ -49,23 +50,23 @@ struct RoutingStatus {
     /// The VIPs that the routing daemon does not announce, each with its group and that group's
     /// epoch.
     unannounced_vips: BTreeSet<(GroupId, u64, IpAddr)>,
-    /// Counts the configuration reloads of the routing daemon that followed a failure to export a
-    /// VIP.
+    /// Counts how often the routing daemon reloaded its configuration after it had failed to export
+    /// a VIP.
     reconfigurations: u64,
 }
 
 /// Detects that the routing daemon has loaded its configuration after it failed to export a VIP.
 #[derive(Default)]
 struct RoutingDaemonReloadDetector {
-    /// The time of day at which the routing daemon loaded its faulty configuration, under which a
-    /// VIP was not exported.
+    /// The time of day at which the routing daemon loaded a faulty configuration. A configuration
+    /// is faulty if the daemon fails to export a VIP.
     non_exporting_config_loaded_at: Option<Duration>,
     count: u64,
 }
 
 impl RoutingDaemonReloadDetector {
-    /// Checks whether the routing daemon has reloaded its configuration. The daemon is queried only
-    /// if it fails to announce a VIP, or has failed to do so with its current configuration.
+    /// Checks whether the routing daemon has reloaded its configuration. Queries the daemon only if
+    /// the current configuration has left a VIP unannounced, now or earlier.
     async fn update(&mut self, routing: &Routing, status: &RoutingStatus) {
         let is_vip_missing = !status.unannounced_vips.is_empty();
         if status.announce_failure.is_some()
@@ -95,8 +96,8 @@ pub(crate) enum AnnouncementState {
     Working,
     /// The routing daemon does not respond, or has no session for the address family.
     NoSession,
-    /// The routing daemon has a session, but does not announce a VIP for which this node has a
-    /// route.
+    /// The routing daemon has a session, and this node has a route to the VIP. However, the daemon
+    /// does not announce that route.
     NotExported,
 }
 
@@ -106,9 +107,9 @@ impl RoutingMonitor {
         self.lock().warnings.clone()
     }
 
-    /// Returns a critical warning for each routed group and address family that neither this node
-    /// nor any other active balancer announces. A standby returns none, because it cannot see
-    /// whether the owner's routes are exported.
+    /// Returns a critical warning if no active balancer announces a routed group, with one warning
+    /// per group and address family. A standby returns no warnings, because it cannot see whether
+    /// the owner exports its routes.
     pub fn outage_warnings(&self, view: &ClusterView) -> Vec<Warning> {
         let me = view.node.id;
         let mut warnings = Vec::new();
@@ -125,8 +126,8 @@ impl RoutingMonitor {
                         self.announcement_state(group, ipv4),
                         AnnouncementState::NoSession | AnnouncementState::NotExported
                     );
-                // Count a peer's uncertain readiness as a failure, because a peer reports a routing
-                // failure as uncertain during its grace period.
+                // Count a peer's uncertain readiness as a failure. During its grace period, a peer
+                // reports a routing failure as "uncertain".
                 let fails_on_peers = active.iter().filter(|node| **node != me).all(|node| {
                     view.readiness(*node, group.id).is_some_and(|r| r.unready_signals.contains(signal))
                 });
@@ -139,9 +140,9 @@ impl RoutingMonitor {
         warnings
     }
 
-    /// Returns the reason if this node must report itself as ineligible because its routing daemon
-    /// has had no session for too long. This applies only while a cluster member runs an older
-    /// release that does not compare readiness.
+    /// Returns the reason why this node is ineligible if its routing daemon has had no session for
+    /// too long. This applies only while a cluster member runs an older release. Such releases do
+    /// not compare the nodes' readiness.
     pub fn announce_failure(&self) -> Option<String> {
         let status = self.lock();
         let (since, why) = status.announce_failure.as_ref().filter(|_| status.has_older_release_member)?;
@@ -212,7 +213,7 @@ impl RoutingMonitor {
         if now.warnings.is_empty() && !known.warnings.is_empty() {
             tracing::info!("the routing daemon announces the VIPs again");
         }
-        // If the outage continues, keep its start time and its first reason.
+        // If the outage continues, keep the original start time and reason.
         let ongoing = known.announce_failure.take().filter(|_| now.announce_failure.is_some());
         *known = now;
         if ongoing.is_some() {
@@ -296,8 +297,8 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
     status
 }
 
-/// Checks the first VIP of each group and address family, and returns those that the daemon does
-/// not announce.
+/// Returns the VIPs that the routing daemon does not announce. Checks only each group's first IPv4
+/// VIP and first IPv6 VIP.
 ///
 /// # Errors
 /// Fails if the daemon has stopped responding.

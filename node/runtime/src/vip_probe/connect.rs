@@ -30,7 +30,8 @@ pub enum ProbeFailure {
     NotProbed(String),
 }
 
-/// Creates a socket bound to `from` whose connection to `to` stays half open.
+/// Creates a socket and binds it to `from`. When the socket connects to `to`, the connection stays
+/// half open.
 ///
 /// # Errors
 /// Fails if `from` is not a local address or no file descriptor is available.

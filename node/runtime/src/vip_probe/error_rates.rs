@@ -1,5 +1,5 @@
-//! Detects HTTP services and backends that respond to nearly every request with a server error, and
-//! services and backends in mode `tcp` to which nearly every connection fails.
+//! Detects services and backends that fail nearly all the time. In mode `http`, a failure is a
+//! response with a server error. In mode `tcp`, it is a failed connection.
 //!
 //! A probe reaches only the proxy, and a health check may pass while the application fails. This
 //! module therefore watches the responses that real clients get from this node's proxy.
@@ -18,24 +18,24 @@ use super::{ProbeContext, VipProbes};
 
 /// The interval at which the proxy's counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// With many backends, the interval between two samples of the proxy's counters grows to the
-/// duration of one sample multiplied by this factor.
+/// The interval between samples of the proxy's counters, as a multiple of one sample's duration.
+/// This lengthens the interval when there are many backends.
 const INTERVAL_TO_SAMPLE_TIME_RATIO: u32 = 30;
 /// The longest interval between two samples.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 /// A sample of the proxy's counters counts as failed if at least this percentage of the responses
 /// are server errors.
 const ERROR_THRESHOLD_PERCENT: u64 = 90;
-/// A run of errors ends when less than this percentage of the connection attempts fail. The value
-/// is lower than [`ERROR_THRESHOLD_PERCENT`], because attempts that are still in progress are
-/// counted too.
+/// A series of failed samples ends when fewer than this percentage of connection attempts fail. The
+/// value is lower than [`ERROR_THRESHOLD_PERCENT`], because the total includes attempts that are
+/// still in progress.
 const MIN_FAILED_ATTEMPTS_PERCENT: u64 = 50;
-/// The number of consecutive failed samples that a warning requires, so that a single burst of
-/// errors raises none.
+/// A warning requires this many consecutive failed samples, so a single burst of errors does not
+/// raise one.
 const MIN_FAILED_SAMPLES_FOR_WARNING: u32 = 2;
-/// The minimum number of errors that consecutive failed samples must contain to raise a warning.
+/// A warning requires at least this many errors in a series of consecutive failed samples.
 const MIN_ERRORS_FOR_WARNING: u64 = 5;
-/// The time without any response after which earlier errors are forgotten.
+/// Earlier errors are forgotten after this long without any response.
 const ERROR_STREAK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers of server errors and of other responses. In mode `tcp`, the errors are failed
@@ -159,7 +159,8 @@ impl ErrorStreaks {
         });
     }
 
-    /// Returns a warning for each failing service, and for each failing backend of other services.
+    /// Returns a warning for each failing service and each failing backend. A backend gets no
+    /// warning if its service already has one.
     pub(super) fn warnings(&self, state: &State) -> Vec<Warning> {
         let is_failing = |streak: &ErrorStreak| {
             streak.failed_samples >= MIN_FAILED_SAMPLES_FOR_WARNING
@@ -189,7 +190,7 @@ impl ErrorStreaks {
 }
 
 /// Returns the epoch of a service's VIP group. Returns `None` if the service or the backend accepts
-/// no requests, because its health state then already explains the errors.
+/// no requests. In that case, the health state already explains the errors.
 fn group_epoch_if_accepting_requests(
     state: &State,
     (service, backend): (ServiceId, Option<BackendId>),

@@ -19,8 +19,8 @@ pub struct ServiceProbeResult {
 
 /// The number of consecutive failures after which a service or a backend counts as unresponsive.
 const FAILURES_UNTIL_UNRESPONSIVE: u32 = 3;
-/// If all failed VIP probes went to the same backend of a service that has several, the service
-/// counts as unresponsive only after this many consecutive failures.
+/// The failure threshold for a service with several backends, when all failed VIP probes went to
+/// the same backend. The service counts as unresponsive only after this many consecutive failures.
 const SAME_BACKEND_FAILURES_UNTIL_UNRESPONSIVE: u32 = 8;
 /// The failure counts of individual backends are reset after this many consecutive successful VIP
 /// probes. It does not matter which backends these probes reached.
@@ -49,7 +49,8 @@ pub struct ProbeHistory {
     newest_failure: Option<ProbeFailure>,
     /// The number of backends that accept new connections.
     backend_count: usize,
-    /// The number of consecutive failures of each backend whose latest probe failed.
+    /// The number of consecutive failed probes per backend. Only backends whose latest probe failed
+    /// have an entry.
     failures_by_backend: BTreeMap<BackendId, u32>,
 }
 
@@ -83,7 +84,7 @@ impl ProbeHistory {
         }
     }
 
-    /// Sets the backends that accept new connections, and forgets the failures of all others.
+    /// Sets the backends that accept new connections. Forgets the failures of all other backends.
     pub fn set_backends(&mut self, backends: &[BackendId]) {
         self.backend_count = backends.len();
         self.failures_by_backend.retain(|backend, _| backends.contains(backend));
@@ -127,8 +128,8 @@ impl ProbeHistory {
 mod tests {
     use super::*;
 
-    /// Builds a history from a string in which `.` is a success and `x` is a failure. A preceding
-    /// digit names the backend.
+    /// Builds a probe history from a string: `.` is a success and `x` is a failure. A digit before
+    /// a result identifies the backend.
     fn probe_history_from_string(results: &str) -> ProbeHistory {
         let (mut record, mut backend) = (ProbeHistory::default(), None);
         record.set_backends(&[1, 2, 3].map(BackendId));

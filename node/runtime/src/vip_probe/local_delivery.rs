@@ -1,5 +1,6 @@
-//! Probes the VIPs with local delivery from the standby. A tracked check uses the loopback
-//! interface, so it cannot detect a fault between the clients and the program.
+//! Lets the standby probe VIPs that deliver traffic to a local program on the owner. A tracked
+//! health check uses the loopback interface, so it cannot detect a fault between the clients and
+//! that program.
 //!
 //! The standby pings each VIP, and probes the ports of the group's tracked checks. A port that does
 //! not respond is not always a fault: the program may listen only on 127.0.0.1, and a firewall may
@@ -31,7 +32,7 @@ use crate::planner::same_prefix;
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive failed rounds that confirm a fault.
 const FAILED_PROBE_ROUNDS_UNTIL_FAULT: u32 = 3;
-/// While a VIP does not reply to probes, it is checked with ARP once per this many probe rounds.
+/// The number of probe rounds between ARP checks of an unresponsive VIP.
 const ROUNDS_PER_ARP_CHECK: u32 = 5;
 /// The maximum number of VIPs that are probed at once.
 const MAX_CONCURRENT_VIPS: usize = 32;
@@ -65,7 +66,8 @@ struct VipHistory {
     has_replied: bool,
     /// The number of consecutive rounds in which no probe got a reply.
     rounds_without_reply: u32,
-    /// True if ARP or neighbour discovery finds no VIP, or no gateway for a routed VIP.
+    /// True if the next hop does not answer ARP or neighbour discovery. The next hop is the VIP
+    /// itself, or the gateway for a routed VIP.
     is_next_hop_missing: bool,
     /// The history of each of [`LocalVip::ports`].
     ports: Vec<PortHistory>,
@@ -97,8 +99,9 @@ impl VipHistory {
         rounds.is_some_and(|rounds| rounds.is_multiple_of(ROUNDS_PER_ARP_CHECK))
     }
 
-    /// Describes why the VIP fails its probes, or returns `None`. A VIP or port that has never
-    /// replied is reported only if its next hop is unreachable or [`LocalVip::fails_if_never_replied`] is set.
+    /// Returns the reason why the VIP fails its probes, if any. A VIP or port that has never
+    /// replied is normally not reported. The exceptions are an unreachable next hop and
+    /// [`LocalVip::fails_if_never_replied`].
     fn failure(&self, vip: &LocalVip) -> Option<String> {
         if self.is_next_hop_missing {
             let next_hop = if vip.path.is_routed { "the gateway" } else { "the VIP" };
@@ -119,7 +122,7 @@ impl VipHistory {
     }
 }
 
-/// Probes the VIPs with local delivery for as long as the node runs.
+/// Probes the VIPs that use local delivery. Runs for as long as the node runs.
 pub(super) async fn probe_local_delivery(
     probes: Arc<VipProbes>,
     context: ProbeContext,
@@ -200,7 +203,8 @@ fn select_vips_to_probe(view: &ClusterView, place: &LocalNetwork, subnets: &[(Ip
     vips
 }
 
-/// Returns the probe for the port of a tracked check, if the VIP delivers that port locally.
+/// Returns the probe for a tracked health check's port. Returns `None` unless the VIP delivers that
+/// port to a local program.
 fn port_probe(
     state: &State,
     group: &GroupState,
@@ -253,7 +257,7 @@ async fn probe_with_ping(address: SocketAddr) -> ProbeResult {
     }
 }
 
-/// Checks with ARP or neighbour discovery whether the next hops of the VIPs that do not reply exist.
+/// Checks the next hop of each unresponsive VIP with ARP or neighbour discovery.
 async fn check_next_hops(lane: &SharedPacketDataPath, histories: &mut BTreeMap<LocalVip, VipHistory>) {
     let gateways = lane.gateways();
     let next_hops = |vip: &LocalVip| {

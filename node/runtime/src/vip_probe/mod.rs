@@ -68,14 +68,13 @@ const TARGET_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for querying the owner about a connection's backend. The handshake stays half open
 /// for only 200 ms.
 const BACKEND_LOOKUP_TIMEOUT: Duration = Duration::from_millis(120);
-/// The minimum interval between ARP or neighbour discovery requests for a VIP that fails its
-/// probes.
+/// The minimum interval between ARP or neighbour discovery requests for an unresponsive VIP.
 const VIP_ARP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long to wait after a VIP has moved to its owner, so that a new probe can succeed before the
-/// VIP is reported as unresponsive.
+/// The grace period after a VIP has moved to its owner. It gives a new probe time to succeed before
+/// the VIP is reported as unresponsive.
 const GRACE_PERIOD_AFTER_VIP_MOVE: Duration = Duration::from_secs(3);
 
-/// Queries a node for the backend that it chose for a connection. Yields `None` without a response.
+/// Asks a node which backend it chose for a connection. Yields `None` if the node does not respond.
 pub type ConnectionBackendLookupFn = Arc<
     dyn Fn(NodeId, TraceQuery) -> Pin<Box<dyn Future<Output = Option<TraceAnswer>> + Send>> + Send + Sync,
 >;
@@ -180,8 +179,8 @@ async fn send_probes(
 }
 
 /// Returns the unresponsive VIPs that the network has already moved to their owners. Each VIP is
-/// paired with `false`, as if a host had replied to ARP for it. VIPs that are still moving are
-/// omitted, because their owner reports the move.
+/// paired with `false`, which normally means that a host answered ARP. A VIP that is still moving
+/// is omitted, because its owner reports the move.
 ///
 /// This replaces the ARP check on networks that reply for every address.
 async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -> Vec<(IpAddr, bool)> {

@@ -7,7 +7,8 @@ use komainu_proto::diagnostics::EventData;
 
 use super::targets::{LocalNetwork, ProbeSpec};
 
-/// How long this machine may follow an ICMP redirect to a former owner. Linux keeps one for 300 s.
+/// How long this machine may keep following an ICMP redirect that points to a VIP's former owner.
+/// Linux caches a redirect for 300 s.
 const ICMP_REDIRECT_LIFETIME_MS: u64 = 330_000;
 
 /// Returns why a probe through the router must be skipped now.
@@ -35,8 +36,8 @@ fn source_address_for_destination(to: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Returns whether the VIP recently had an owner other than this node and the current owner. A
-/// router in the same subnet may have redirected earlier probes to that former owner.
+/// Returns whether a third node recently owned the VIP, meaning neither this node nor the current
+/// owner. A router in the same subnet may have redirected earlier probes to that node.
 fn may_have_stale_icmp_redirect(view: &ClusterView, vip: IpAddr) -> bool {
     let state = &view.state;
     let Some(group) = state.groups.iter().find(|group| group.config.vips.contains(&vip)) else {

@@ -21,9 +21,9 @@ const FAILURE_RECHECK_INTERVAL: Duration = Duration::from_millis(1200);
 /// The minimum time between the starts of any two probes. Probing 4096 services takes 41 s.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(10);
 
-/// The number of initial VIP probes per backend when a service gets new backends. They are sent
-/// every [`FAILURE_RECHECK_INTERVAL`], up to [`MAX_INITIAL_PROBES`] in total. They usually reach
-/// every backend, so a configuration error shows quickly.
+/// When a service gets new backends, it receives this many initial VIP probes per backend, up to
+/// [`MAX_INITIAL_PROBES`] in total. The probes are sent every [`FAILURE_RECHECK_INTERVAL`]. They
+/// usually reach every backend, so a configuration error shows quickly.
 const INITIAL_PROBES_PER_BACKEND: usize = 3;
 const MAX_INITIAL_PROBES: usize = 12;
 /// If this node probes more targets than this, each target gets one initial VIP probe instead of a
@@ -38,7 +38,7 @@ pub struct DueProbe {
     /// The data path's service for this address. It is `None` in mode `http`, where the data path
     /// forwards to proxies instead of backends.
     pub service: Option<ServiceId>,
-    /// True while failures are being confirmed, in which case the probe also finds out which
+    /// True if earlier failures still need confirmation. The probe then also determines which
     /// backend it reached.
     pub has_unconfirmed_failures: bool,
 }
@@ -67,9 +67,9 @@ pub struct ProbeSchedule {
     last_target_selection_inputs: Option<TargetSelectionInputs>,
     targets: Vec<ProbeTarget>,
     scheduled_probes: BTreeMap<ProbeSpec, ScheduledProbe>,
-    /// The number of VIP probes per service that the data path has counted as connections. The
-    /// counts are stored separately from `scheduled_probes`, because they must remain when another
-    /// node takes over the probing.
+    /// The number of VIP probes per service. Only probes that the data path counted as connections
+    /// are included. The counts are kept outside `scheduled_probes`, because they must survive when
+    /// another node takes over the probing.
     probe_counts: BTreeMap<ServiceId, u64>,
     next_probe_allowed_at: Option<Instant>,
     /// The ARP or neighbour discovery result for each unresponsive VIP. The value is `true` if no
@@ -214,19 +214,20 @@ impl ProbeSchedule {
             .map(|(q, _)| q.destination.ip())
     }
 
-    /// Returns the VIPs at which at least one service does not respond. The caller checks whether
-    /// any host claims them.
+    /// Returns the VIPs that have at least one unresponsive service. The caller checks whether any
+    /// host answers ARP or neighbour discovery for these VIPs.
     pub fn unresponsive_vips(&self) -> Vec<IpAddr> {
         self.unresponsive_addresses().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Stores the result of checking the unresponsive VIPs, with `true` for each VIP that no host
-    /// claims.
+    /// Stores the ARP or neighbour discovery results for the unresponsive VIPs. `true` means that
+    /// no host answered.
     pub fn set_unclaimed_vips(&mut self, vips: Vec<(IpAddr, bool)>) {
         self.vip_lacks_arp_reply = vips.into_iter().collect();
     }
 
-    /// Returns whether no host claims the VIP, or `None` if that has not been checked yet.
+    /// Returns true if no host answers ARP or neighbour discovery for the VIP. Returns `None` if
+    /// the VIP has not been checked yet.
     fn is_vip_unclaimed(&self, spec: &ProbeSpec) -> Option<bool> {
         if spec.is_on_link() {
             self.vip_lacks_arp_reply.get(&spec.destination.ip()).copied()
@@ -289,7 +290,8 @@ impl ProbeSchedule {
         self.target_statuses().map(answer).collect()
     }
 
-    /// Returns the number of probes for each service that the data path has counted as connections.
+    /// Returns the number of VIP probes per service. Only probes that the data path counted as
+    /// connections are included.
     pub fn probe_counts(&self) -> BTreeMap<ServiceId, u64> {
         self.probe_counts.clone()
     }

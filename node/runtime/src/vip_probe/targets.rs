@@ -1,4 +1,4 @@
-//! Selects the services that this node probes, and explains why others cannot be probed.
+//! Selects the services that this node probes, and explains why other services cannot be probed.
 //!
 //! One balancer probes each group. Normally it is a standby, whose packets cross the network like
 //! those of any client, through the router if the VIP is routed. If there is no eligible standby,
@@ -37,7 +37,8 @@ pub struct LocalNetwork {
     pub has_routed_fabric: bool,
 }
 
-/// The parameters of a probe. Services in mode `http` on the same listener share one probe.
+/// The parameters of a probe. Services in mode `http` share one probe if they use the same
+/// listener.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ProbeSpec {
     /// The VIP and port to connect to.
@@ -131,8 +132,8 @@ fn build_probe_spec(
     let config = &service.config;
     let shares = |address: IpAddr| place.addresses.iter().any(|(own, len)| same_prefix(*own, address, *len));
     let own = place.addresses.iter().find(|(own, len)| same_prefix(*own, config.vip, *len));
-    // A VIP that is announced by ARP needs a static route if it is outside the subnets. Only a probe
-    // that crosses the network tests that route.
+    // An ARP-announced VIP outside this node's subnets needs a static route. A probe tests that
+    // route only if the probe crosses the network.
     let needs_static_route = side == ProbePath::OverNetwork && !place.has_routed_fabric;
     let is_routed = own.is_none() && (group.config.announce == Announce::Route || needs_static_route);
     let routable = place.addresses.iter().find(|(own, _)| is_routed && is_routable_to(*own, config.vip));
@@ -212,8 +213,8 @@ fn is_owner_proxy_ready(state: &State, owner: Option<NodeId>) -> bool {
     owner.is_some_and(|owner| state.proxies.contains(&owner))
 }
 
-/// Returns the port to probe. For a port range this is the health check port, provided that it is
-/// in the range and no other service covers it.
+/// Returns the port to probe. A service with a port range is probed on its health check port. That
+/// port must be in the range, and no other service may cover it.
 fn port_to_probe(state: &State, service: &ServiceState) -> Option<u16> {
     let config = &service.config;
     let Some(last) = config.last_port else { return Some(config.port) };

@@ -185,8 +185,9 @@ impl NodeFile {
 /// The name of setup's journal file, which is stored beside the node file. While setup runs, the
 /// journal lists the files created so far, one per line.
 const CREATED_FILES_JOURNAL: &str = "setup.unfinished";
-/// A file counts as edited by the user if it was modified more than this long after setup's
-/// journal. The clean-up of an interrupted setup keeps such a file.
+/// The threshold for detecting manual edits. If a file is newer than setup's journal by more than
+/// this, the user is assumed to have edited it. The clean-up after an interrupted setup keeps such
+/// a file.
 const MANUAL_EDIT_MTIME_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The files that setup has created so far. Unless [`CreatedFiles::keep_on_disk`] is called, dropping this
@@ -217,8 +218,8 @@ impl CreatedFiles {
             fs::create_dir_all(dir)?;
         }
         if let Some(list) = &self.journal_path {
-            // Do not list a file that already exists in setup's journal, because a later clean-up
-            // would remove it.
+            // If the file already exists, fail before adding it to setup's journal. Otherwise a
+            // later clean-up would remove the file.
             if fs::symlink_metadata(path).is_ok() {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
@@ -247,9 +248,8 @@ impl Drop for CreatedFiles {
     }
 }
 
-/// Removes the files that an interrupted `komainu setup` created and listed in its journal. Pass
-/// `keep` if the node is running, so that only the journal is removed. Returns whether a journal
-/// existed.
+/// Removes the files that are listed in the journal of an interrupted `komainu setup`. If the node
+/// is running, pass `keep` to remove only the journal. Returns whether a journal existed.
 ///
 /// # Errors
 /// A file cannot be removed.

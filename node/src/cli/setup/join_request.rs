@@ -24,7 +24,7 @@ const NODE_REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(40);
 /// The action that a machine with a join code requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinAction {
-    /// Fetch the settings of the invited node without using up the code.
+    /// Fetch the invited node's settings. The join code remains valid.
     Preview,
     /// Join the cluster as the invited node.
     Join,
@@ -35,8 +35,8 @@ pub enum JoinAction {
 }
 
 /// Requests this machine's settings from the node that issued the join code. `name` is this
-/// machine's node name. `address` becomes its cluster address, unless the cluster already knows the
-/// node.
+/// machine's node name. `address` becomes this machine's cluster address, unless the cluster
+/// already knows this machine's node.
 ///
 /// # Errors
 /// The issuing node is unreachable, no longer knows the code, or rejects the request.

@@ -49,8 +49,8 @@ impl FromStr for ConsoleAddress {
     }
 }
 
-/// Adds the `[admin]` and `[console]` tables to the new node file, whose path is `config`.
-/// `has_authority` is true if a CA can issue the TLS certificate for these two listeners.
+/// Adds the `[admin]` and `[console]` tables to the new node file. `config` is the path of that
+/// file. `has_authority` is true if a CA can issue the TLS certificate for these two listeners.
 ///
 /// # Errors
 /// `--console` is not an address of this machine.
@@ -62,8 +62,8 @@ pub(super) fn choose_admin_and_console_addresses(
     file: &mut NodeFile,
 ) -> Result<(), CliError> {
     let dir = config.with_file_name(CERTIFICATE_DIR);
-    // The prefix `node-` keeps the file name of a node's certificate from colliding with that of
-    // the administrator's certificate in the same directory.
+    // The administrator's certificate is in the same directory. The prefix `node-` prevents a file
+    // name collision with it.
     let [certificate, key] = ["crt", "key"].map(|end| dir.join(format!("node-{}.{end}", file.name)));
     let listen = file.listen;
     let admin = SocketAddr::new(listen.ip(), first_free_port(ADMIN_PORT, &[listen.port()]));

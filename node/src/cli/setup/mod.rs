@@ -56,8 +56,8 @@ const CLUSTER_KEY_FILE_NAME: &str = "cluster.key";
 const ADMIN_CERTIFICATE_NAME: &str = "admin";
 /// How long setup waits for a newly started daemon to respond.
 const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);
-/// Setup warns if the clocks of this machine and the inviting node differ by more than this,
-/// because event times become confusing.
+/// Setup warns if this machine's clock differs from the inviting node's clock by more than this. A
+/// larger difference makes event timestamps confusing.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
 
 /// A cluster address, given as `IP` or `IP:PORT`. The default port is 7800.
@@ -549,8 +549,8 @@ fn choose_interfaces_and_gateway(
     Ok((interface, inside, gateway))
 }
 
-/// Determines the cloud provider of `interface`. Setup prompts only if it detects a cloud provider,
-/// and a detected provider is never used without confirmation.
+/// Determines the cloud provider of `interface`. Setup prompts only if it detects a provider. It
+/// never uses a detected provider without confirmation.
 fn choose_cloud_provider(
     args: &SetupArgs,
     interface: &str,
@@ -607,7 +607,8 @@ fn check_no_conflicting_files(config: &Path, plan: &SetupPlan) -> Result<(), Cli
     )))
 }
 
-/// Writes the certificates, the secret and the node file, and then runs `komainu check` on them.
+/// Writes the certificates, the secret and the node file. Then runs `komainu check` on the new
+/// files.
 fn write_setup_files(
     output: &Output,
     path: &Path,

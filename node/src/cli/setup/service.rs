@@ -17,8 +17,9 @@ const UNIT_FILE: &str = "/etc/systemd/system/komainu.service";
 /// This directory exists if the machine was booted with systemd (sd_booted(3)).
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
-/// A script that disables Debian's own HAProxy service if it is unused. The package runs it too,
-/// but HAProxy may be installed later than the package.
+/// A script that disables Debian's own HAProxy service if that service is unused. The Komainu
+/// package also runs the script. Setup repeats it, because HAProxy may have been installed after
+/// Komainu.
 const DISABLE_UNUSED_HAPROXY_SCRIPT: &str = include_str!("../../../../deploy/deb/unused-haproxy.sh");
 
 /// Enables and starts the systemd service for the node file at `config`. Error messages suggest the
@@ -72,8 +73,8 @@ pub fn restart_systemd_unit() -> Result<(), CliError> {
     systemctl(&["restart", "komainu.service"])
 }
 
-/// Returns the shipped unit with the path of `program`, or `None` if the unit's sandbox would hide
-/// that path.
+/// Returns the shipped unit file, with `program` as the path of the binary. Returns `None` if the
+/// unit's sandbox would hide that path.
 fn unit_text_for_binary(program: &Path) -> Option<String> {
     let system = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt"];
     let reached = system.iter().any(|dir| program.starts_with(dir)) && program.file_name()? == "komainu";

@@ -1,5 +1,5 @@
-//! The groups whose gain hook has started and whose loss hook has not finished, stored as one file
-//! per group in the data directory.
+//! Records the VIP groups that still need their loss hook, as one file per group in the data
+//! directory. A group is recorded from the start of its gain hook to the end of its loss hook.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -10,8 +10,8 @@ use super::protocol::VipGroupForHook;
 const STORE_DIRECTORY_NAME: &str = "hooks";
 const GROUP_FILE_EXTENSION: &str = "json";
 
-/// The directory that records which VIP groups this node has gained and not yet run the loss hook
-/// for.
+/// The directory that records the VIP groups that this node has gained. A group stays recorded
+/// until its loss hook has run.
 #[derive(Clone, Debug)]
 pub(super) struct AcquiredGroupStore(PathBuf);
 

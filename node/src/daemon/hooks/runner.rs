@@ -24,8 +24,8 @@ use super::schedule::{HookReason, HookRun, HookSchedule, MAX_POLLS_WITHOUT_LEASE
 
 type DaemonMessageReader = Lines<BufReader<OwnedReadHalf>>;
 
-/// Runs hooks until the daemon has exited or stopped and the last loss hook has finished. Standard
-/// input is the socket that leads to the daemon.
+/// Runs hooks until the daemon has exited or stopped. Returns after the last loss hook has
+/// finished. Standard input is a socket that is connected to the daemon.
 pub fn run_hook_runner_process() -> ExitCode {
     let result = block_on(run_hooks_for_daemon());
     if let Err(error) = &result {
@@ -35,8 +35,8 @@ pub fn run_hook_runner_process() -> ExitCode {
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs the loss hooks that a terminated daemon left undone. If its hook runner is still alive,
-/// this waits for the runner instead.
+/// Runs the loss hooks that a terminated daemon did not run. If that daemon's hook runner is still
+/// alive, waits for the runner instead.
 ///
 /// # Errors
 /// Fails if the runner does not exit. The failure of a hook is only logged.
@@ -64,9 +64,9 @@ fn block_on(work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
 }
 
 async fn run_hooks_for_daemon() -> io::Result<()> {
-    // The hook runner must survive these signals, which are meant for the daemon. It catches them
-    // instead of ignoring them, because hook scripts would inherit an ignored signal. The handlers
-    // stay installed after the streams are dropped.
+    // The hook runner must survive these signals, which are meant for the daemon. Catch the
+    // signals, because hook scripts would inherit an "ignore" disposition. The handlers stay
+    // installed after the signal streams are dropped.
     for kind in [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()] {
         drop(signal(kind)?);
     }
@@ -114,7 +114,8 @@ impl HookRunner {
     }
 
     /// Polls the daemon and runs the due hooks until the daemon exits, stops or hangs. Returns the
-    /// reason, which the caller passes to the loss hooks of the remaining VIP groups.
+    /// reason why polling ended. The caller passes that reason to the loss hooks of the remaining
+    /// VIP groups.
     async fn poll_daemon_ownership(
         &mut self,
         mut lines: DaemonMessageReader,

@@ -11,8 +11,8 @@ use super::protocol::{DaemonPhase, GroupOwnershipStatus, HookFailure, OwnershipR
 /// The interval at which the hook runner asks the daemon which VIP groups this node owns.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A VIP group counts as lost after this many consecutive polls without a lease (one second), even
-/// if no other owner is known. An owner that lacks a lease only during an election therefore runs
-/// no hooks and does not restart its services.
+/// if no other owner is known. The delay covers a brief loss of the lease during an election. The
+/// owner then runs no hooks and does not restart its services.
 pub(super) const MAX_POLLS_WITHOUT_LEASE: u32 = 20;
 
 /// The reason for running a hook.
@@ -58,8 +58,8 @@ pub(super) struct HookRun {
 
 #[derive(Default)]
 struct GroupHookState {
-    /// A snapshot of the VIP group from the time when this node became its owner. It is `None` if
-    /// this node is not the owner.
+    /// The VIP group's state at the moment when this node became the owner. `None` if this node is
+    /// not the owner.
     owned_group: Option<VipGroupForHook>,
     /// Whether the gain hook for `owned_group` has yet to start.
     is_gain_hook_pending: bool,

@@ -1,4 +1,5 @@
-//! Starts and restarts the hook runner, and answers its requests on behalf of the daemon.
+//! The daemon's side of the hook runner: starts and restarts the runner process, and answers its
+//! requests.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
@@ -27,13 +28,13 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// The extra time that the hook runner gets to finish, in addition to the timeouts of its hooks.
 const HOOK_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
-/// Returns the longest time that the runner needs to finish: a running gain hook and then the loss
-/// hook may both time out.
+/// Returns the longest time that the hook runner needs to finish. In the worst case, a running gain
+/// hook times out, and then the loss hook times out too.
 pub(in crate::daemon) fn max_hook_shutdown_duration(hooks: &GroupHooks) -> Duration {
     hooks.timeout * 2 + HOOK_TIMEOUT_MARGIN
 }
 
-/// A handle to the hook runner and to the thread that serves it.
+/// A handle to the hook runner process and to the thread that answers the runner's requests.
 pub(in crate::daemon) struct HookSupervisor {
     state: Mutex<SupervisorState>,
     /// Becomes true when the last runner has exited.
@@ -117,7 +118,7 @@ impl HookSupervisor {
         self.is_finished.send_replace(true);
     }
 
-    /// Starts a runner, and serves it until it exits.
+    /// Starts a hook runner process, and answers its requests until it exits.
     fn run_hook_process_once(&self) -> io::Result<ExitStatus> {
         let (socket, runner_socket) = UnixStream::pair()?;
         // The `Command` is dropped at the end of this statement, which closes this process's copy
@@ -154,9 +155,9 @@ impl HookSupervisor {
     fn build_ownership_report(&self) -> OwnershipReport {
         let (view, now) = (self.cluster.current_cluster_view(), BootTime::now());
         let forwarding = self.data_path.leases();
-        // Require the lease in both the cluster view and the data path, because either alone can be
-        // wrong after a handover. The view may briefly attribute the new owner's lease to the
-        // former owner, and the data path keeps forwarding for a while.
+        // Require the lease in both the cluster view and the data path, because either can be wrong
+        // after a handover. The view may briefly show the new owner's lease as the former owner's.
+        // The former owner's data path also keeps forwarding for a while.
         let is_leased = |group: &GroupState| {
             view.leases.iter().any(|lease| lease.group == group.id)
                 && forwarding.iter().any(|lease| {

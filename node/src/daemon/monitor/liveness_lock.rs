@@ -1,6 +1,6 @@
-//! A robust mutex in shared memory, which a thread of the daemon holds for its whole life. The
-//! kernel releases the mutex when the thread exits, before it closes any file descriptor of the
-//! process (see the kernel's `Documentation/locking/robust-futexes.rst`).
+//! A robust mutex in shared memory. One daemon thread holds the mutex until that thread exits. The
+//! kernel then releases the mutex before it closes any of the process's file descriptors (see the
+//! kernel's `Documentation/locking/robust-futexes.rst`).
 
 use std::ffi::c_int;
 use std::io;
@@ -15,7 +15,7 @@ use nix::unistd::ftruncate;
 
 const MUTEX_SIZE: usize = size_of::<libc::pthread_mutex_t>();
 
-/// A shared lock that lets the monitor process detect that the thread holding it has exited.
+/// A lock in shared memory. The monitor process uses it to detect when the holding thread exits.
 #[derive(Debug)]
 pub(super) struct LivenessLock {
     mutex: NonNull<libc::pthread_mutex_t>,

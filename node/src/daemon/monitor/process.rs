@@ -52,8 +52,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The maximum number of times that the monitor polls the daemon's threads. After that, the monitor
 /// waits for the whole process to exit.
 const MAX_THREAD_STATE_POLLS: usize = 2_000;
-/// How long before lease expiry the VIP routes of a dead daemon are withdrawn. Its eBPF program
-/// forwards until the leases expire, and routers need a few milliseconds to react.
+/// A dead daemon's VIP routes are withdrawn this long before its leases expire. The daemon's eBPF
+/// program forwards until the expiry, and routers need a few milliseconds to react.
 const ROUTE_WITHDRAWAL_MARGIN: Duration = Duration::from_millis(15);
 
 struct DaemonWatcher {
@@ -140,9 +140,10 @@ impl DaemonWatcher {
         self.withdraw_routes(Duration::MAX);
     }
 
-    /// Withdraws the dead daemon's VIP routes, unless traffic still depends on them. They stay only
-    /// if an eBPF program still forwards, no other node announces them, and the leases last longer
-    /// than `before`. Routers then keep a route while the next owner adds its own.
+    /// Withdraws the dead daemon's VIP routes, unless traffic still depends on them. The routes
+    /// stay if three conditions hold: an eBPF program still forwards, no other node announces the
+    /// routes, and the leases last longer than `before`. Routers then still have a route while the
+    /// next owner adds its own.
     fn withdraw_routes(&mut self, before: Duration) {
         let forwards = self.arp_ndp_suppressor.is_some();
         if let Some(mut routes) = self.route_watchdog.take_if(|routes| {
@@ -206,8 +207,8 @@ fn duplicate_inherited_fd(fd: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     fd.try_clone_to_owned()
 }
 
-/// Starts watching the deadline for withdrawing the VIP routes, which is stored in the shared
-/// memory behind this file descriptor.
+/// Starts watching the deadline for withdrawing the VIP routes. `deadline` is the file descriptor
+/// of the shared memory that holds this deadline.
 fn start_vip_route_watchdog(deadline: RawFd) -> io::Result<vip_routes::RouteWatchdog> {
     // SAFETY: the daemon passes the number of an inherited file descriptor, and nothing else in
     // this process owns it.

@@ -27,8 +27,9 @@ const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
 /// The maximum number of bytes that are read from the monitor's standard error.
 const MAX_STDERR_BYTES: u64 = 1024;
 
-/// A handle to the monitor process and the thread that restarts it. If it is dropped without
-/// [`Monitor::stop`], the monitor keeps running and reports the exit of this process.
+/// A handle to the monitor process and to the thread that restarts the process. Dropping the handle
+/// without calling [`Monitor::stop`] leaves the monitor running. The monitor then reports the
+/// daemon's exit to the other nodes.
 pub struct Monitor {
     shared_supervisor_state: Arc<SharedMonitorSupervisorState>,
     death_notice: Arc<DeathNoticeMemory>,
@@ -109,7 +110,8 @@ impl Monitor {
         move || shared.lock().not_running_warning.clone()
     }
 
-    /// Stops the monitor during a graceful shutdown, which the cluster layer has already announced.
+    /// Stops the monitor during a graceful shutdown. The cluster layer has already announced the
+    /// shutdown to the other nodes.
     pub fn stop(mut self) {
         self.death_notice.revoke();
         let mut state = self.shared_supervisor_state.lock();

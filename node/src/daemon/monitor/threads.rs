@@ -21,7 +21,7 @@ pub(super) struct ProcessThreads {
 
 impl ProcessThreads {
     /// Creates a handle for checking the threads of process `pid`. The process must not be reaped
-    /// while they are checked, because its PID could then be reused.
+    /// during the checks, because its PID could then be reused.
     pub(super) fn for_process(pid: i32) -> ProcessThreads {
         ProcessThreads { proc_task_dir: format!("/proc/{pid}/task").into() }
     }
