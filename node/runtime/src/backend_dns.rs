@@ -37,9 +37,9 @@ fn can_forward_to(service: &Service, address: IpAddr) -> bool {
     service.mode.is_proxied() || address.is_ipv4() == service.vip.is_ipv4()
 }
 
-/// Resolves the backend names in a configuration and fills in their addresses. An existing backend
-/// keeps its address unless it is down and the name has another one. A single response may be
-/// partial, so moving a working backend is left to [`BackendResolver`].
+/// Resolves the backend DNS names in a configuration and fills in the addresses. An existing
+/// backend changes its address only if it is down and DNS offers another address. Only
+/// [`BackendResolver`] moves a working backend, because a single DNS response may be partial.
 ///
 /// # Errors
 /// Returns a problem for each backend that gets no address.
@@ -123,8 +123,8 @@ async fn assign_backend_addresses(
         };
         let is_working = |b: &BackendState| known.is_some_and(|s| s.health(b) != Health::Down);
         let mut order: Vec<usize> = (0..service.backends.len()).collect();
-        // Assign addresses first to the backends that can keep their current one, so that a new
-        // backend earlier in the list cannot take it.
+        // Start with the backends that can keep their current address. Otherwise a new backend
+        // earlier in the list could take that address.
         order.sort_by_key(|at| {
             let backend = &service.backends[*at];
             let all = backend.dns_name.as_ref().and_then(|name| found.get(name)?.as_ref().ok());

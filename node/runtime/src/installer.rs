@@ -38,8 +38,8 @@ use crate::routing;
 /// How long to wait before retrying the installation of forwarding tables that the data path has
 /// rejected. The cause, such as a lack of memory or a full netlink queue, may be temporary.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after installing forwarding tables is this multiple of the time that the installation
-/// took. A stream of changes therefore uses at most a quarter of a CPU.
+/// The installer pauses after it installs forwarding tables. The pause is this factor times the
+/// duration of the installation. A stream of changes therefore uses at most a quarter of a CPU.
 const PAUSE_AFTER_INSTALL_FACTOR: u32 = 3;
 /// The installation of forwarding tables is throttled only if there are at least this many
 /// services. Smaller tables install in a few milliseconds, and any delay would reject clients until
@@ -60,8 +60,8 @@ pub struct DataPathAdapter {
     /// The VIP groups that have a new owner, but whose traffic the network still sends to the
     /// former owner.
     groups_changing_owner: ArcSwap<Vec<GroupId>>,
-    /// The proxies of other balancers that this node cannot reach. They are left out of its
-    /// forwarding tables.
+    /// The other balancers' proxies that are unreachable from this node. This node's forwarding
+    /// tables omit them.
     unreachable_proxies: ArcSwap<UnreachableProxies>,
 }
 
@@ -93,9 +93,9 @@ impl DataPathAdapter {
         let _ = self.flow_sync.set(flow_sync);
     }
 
-    /// Attaches the proxy's network configuration. The table installer updates that network for
-    /// each new cluster state before it reports the state's Raft log index as installed. Only the
-    /// first call has an effect.
+    /// Attaches the proxy's network configuration. For each new cluster state, the table installer
+    /// first updates that network and then reports the state as installed. Only the first call has
+    /// an effect.
     pub fn set_proxy_network(&self, proxy: Arc<ProxyNetwork>) {
         let _ = self.proxy_network.set(proxy);
     }
@@ -213,8 +213,8 @@ struct TableInstallQueueState {
 
 impl ForwardingTableInstaller {
     /// Starts the thread that installs forwarding tables. The thread calls `installed` whenever the
-    /// Raft log index of the installed tables advances, and `report` whenever the installation
-    /// status changes.
+    /// tables reach a newer Raft log index. It calls `report` whenever the installation status
+    /// changes.
     ///
     /// # Errors
     /// Fails if the thread cannot be started.
@@ -330,9 +330,8 @@ struct TableInstallWorker {
     inbox: Arc<TableInstallQueue>,
     on_installed: Box<dyn Fn() + Send>,
     on_status_change: Box<dyn Fn(&InstallStatus) + Send>,
-    /// The forwarding plan from which the data path's current tables were built. Its revision may
-    /// be older than the Raft log index that is reported as installed, because an unchanged plan is
-    /// not installed again.
+    /// The forwarding plan behind the data path's current tables. An unchanged plan is not
+    /// installed again, so its revision may be older than the reported Raft log index.
     installed_forwarding_plan: Option<ForwardingPlan>,
     /// How long the data path took to install the newest forwarding plan.
     last_install_duration: Duration,
@@ -413,8 +412,8 @@ impl TableInstallWorker {
 
     fn publish_status(&self, status: InstallStatus) {
         let mut inbox_state = self.inbox.lock();
-        // If the data path rejects the tables for the same reason at a later Raft log index, the
-        // installation status counts as unchanged.
+        // Compare only the reason for a rejection. A newer Raft log index alone does not count as a
+        // change of the installation status.
         let changed = inbox_state.status.omitted_services != status.omitted_services
             || inbox_state.status.rejected_forwarding_plan.as_ref().map(|r| &r.1)
                 != status.rejected_forwarding_plan.as_ref().map(|r| &r.1);

@@ -1,4 +1,5 @@
-//! Reacts to traffic for a group that arrives at a node without the lease.
+//! Handles misdirected traffic: packets that reach a node which does not hold the lease for their
+//! VIP group.
 //!
 //! A neighbour that missed a failover keeps sending to the former owner, and a router may do so for minutes. When the
 //! former owner receives these packets, it requests that the new owner announce the addresses
@@ -26,13 +27,14 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Announce, GroupId, NodeId};
 use prost::Message;
 
-/// The interval between checks for packets that reached a node which does not own their VIP. It
-/// also limits the rate of the resulting requests to the owner.
+/// The interval between checks for misdirected packets, which arrive at a node other than their
+/// VIP's owner. The interval also limits how often this node asks the owner to announce the VIP
+/// again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the owner's response.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long packets for a routed group must keep arriving before they cause a warning. Routers
-/// follow a new owner much faster.
+/// Misdirected packets for a routed VIP group cause a warning once they have kept arriving for this
+/// long. Routers normally switch to a new owner much faster.
 const WARNING_DELAY: Duration = Duration::from_secs(10);
 /// The warning ends when no packet has arrived for this time.
 const WARNING_CLEAR_DELAY: Duration = Duration::from_secs(30);
@@ -48,8 +50,9 @@ impl MisdirectedTraffic {
     }
 }
 
-/// The times of the first and the last packet that reached this node for a VIP group whose lease it
-/// does not hold. The key is the group and its epoch, so that each failover is tracked separately.
+/// The arrival times of the first and the last misdirected packet. A packet is misdirected if this
+/// node does not hold the lease for its VIP group. The key is the group and its epoch, so that each
+/// failover is tracked separately.
 #[derive(Debug, Default)]
 struct MisdirectedPacketTimes(BTreeMap<(GroupId, u64), (Instant, Instant)>);
 

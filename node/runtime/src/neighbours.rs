@@ -77,8 +77,8 @@ fn probe_link(link: &LinkInfo, addresses: &[IpAddr], gateways: &[IpAddr]) -> Vec
     addresses.iter().filter_map(neighbour).collect()
 }
 
-/// Returns the VIP group addresses that are new in `document`. It omits addresses that a group
-/// already has, and addresses for which a former owner may still reply.
+/// Returns the VIP group addresses that are new in `document`. An address is not new if a group
+/// already has it, or if a former owner may still reply for it.
 pub fn addresses_added_by_config(state: &State, document: &Document) -> Vec<IpAddr> {
     let known: BTreeSet<IpAddr> =
         state.groups.iter().flat_map(|g| g.addresses()).chain(state.held.iter().map(|h| h.address)).collect();

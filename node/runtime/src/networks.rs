@@ -22,7 +22,8 @@ use crate::planner::same_prefix;
 /// The addresses of an interface, each with its prefix length.
 type InterfaceAddresses = Vec<(IpAddr, u8)>;
 
-/// The subnets of this node's service interface, and of all its data path interfaces.
+/// Two lists of this node's subnets. One covers the service interface, and the other covers all
+/// interfaces of the data path.
 #[derive(Clone, Debug, Default)]
 pub struct LocalSubnets {
     service_subnets: InterfaceAddresses,
@@ -59,9 +60,9 @@ impl LocalSubnets {
         self.format_subnets_if_vip_outside(vip).is_some()
     }
 
-    /// Formats the local subnets of the VIP's address family if none of them contains `vip`.
-    /// Returns `None` if the service interface has no known subnet of that family, because the VIP
-    /// may belong there.
+    /// If `vip` is outside all local subnets, formats the subnets of its address family. Returns
+    /// `None` if the service interface has no known subnet of that family, because the VIP may
+    /// belong there.
     fn format_subnets_if_vip_outside(&self, vip: IpAddr) -> Option<String> {
         LocalSubnets::list_subnets_if_none_contains(&self.service_subnets, vip)
             .and_then(|_| LocalSubnets::list_subnets_if_none_contains(&self.all_subnets, vip))
@@ -112,7 +113,7 @@ fn format_subnet(address: IpAddr, len: u8) -> String {
 }
 
 /// Returns the VIPs and SNAT addresses of the groups whose `announce` setting is in `how`. Each
-/// item is a tuple of (configuration field path, is a VIP, address).
+/// item holds the path of the configuration field, a flag that is true for a VIP, and the address.
 fn group_addresses<'a>(
     document: &'a Document,
     how: &'static [Announce],
@@ -129,8 +130,9 @@ fn group_addresses<'a>(
     })
 }
 
-/// Returns the network and broadcast addresses in a configuration, each with a description.
-/// Addresses that are already active remain valid, because an earlier release accepted them.
+/// Returns the configured addresses that are network or broadcast addresses, each with a
+/// description. Such an address stays valid if it is already active, because an earlier release
+/// accepted it.
 pub fn non_unicast_addresses(document: &Document, own: &LocalSubnets) -> Vec<(IpAddr, String)> {
     let found = |(_, _, address)| Some((address, own.describe_if_not_unicast(address)?.to_owned()));
     group_addresses(document, Announce::ALL).filter_map(found).collect()
@@ -189,9 +191,9 @@ impl RoutedAddressTrafficBaselines {
     }
 }
 
-/// Returns a warning for each address outside the local subnets, in the VIP groups that node `me`
-/// owns. The warning clears once `counters` reports traffic for the address. `counters` is called
-/// only if such an address exists.
+/// Checks the VIP groups that node `me` owns, and returns a warning for each address outside the
+/// local subnets. The warning clears once `counters` reports traffic for the address. `counters` is
+/// called only if such an address exists.
 pub fn status_warnings(
     state: &State,
     me: NodeId,

@@ -1,6 +1,6 @@
-//! Support for a pair of balancers without a witness: the second heartbeat path, the probe of the
-//! service network, and the files that preserve changes discarded after a split brain. The cluster
-//! layer makes the decisions ([`komainu_cluster::pair`]).
+//! Supports a pair of balancers without a witness. This module provides the second heartbeat path,
+//! probes the service network, and saves the changes that a split brain discards. The cluster layer
+//! makes the decisions ([`komainu_cluster::pair`]).
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -31,7 +31,8 @@ const DISCARDED_CHANGES_DIR: &str = "aside";
 const MAX_LISTED_DISCARDED_CHANGE_FILES: usize = 8;
 /// The delay before a service network probe is retried after a send error.
 const NETWORK_PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The pause before a cluster event about discarded changes is proposed again after a failure.
+/// The delay before retrying a failed proposal. The proposal records discarded changes as a cluster
+/// event.
 const CLUSTER_EVENT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns whether the node file describes a balancer with exactly one peer. The file does not show
@@ -54,8 +55,9 @@ impl PeerHeartbeatSeenFlag {
     }
 }
 
-/// Returns the cluster layer's pair settings. Every node gets the callback that saves discarded
-/// changes, because an operator can force any cluster to continue without that node.
+/// Returns the cluster layer's settings for a two-node cluster. Every node gets the callback that
+/// saves discarded changes, even in a larger cluster. An operator can force any cluster to continue
+/// without one of its nodes.
 ///
 /// # Errors
 /// Fails if the heartbeat socket on the service interface cannot be opened.
@@ -102,8 +104,8 @@ pub fn gateway_to_probe(config: &NodeConfig, lane: Option<&SharedPacketDataPath>
     })
 }
 
-/// Returns the arbiter: the address that this node probes to decide whether it or its peer is cut
-/// off.
+/// Returns the arbiter address. This node probes the arbiter to find out which of the two nodes is
+/// cut off from the network.
 ///
 /// Balancers on different networks cannot see each other or each other's VIPs on the service
 /// network, yet each reaches its own gateway. The gateway cannot be the arbiter there, because a
@@ -284,8 +286,8 @@ pub fn list_discarded_change_files(data_dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Proposes one cluster event for each file of discarded changes on this node, so that every node
-/// shows it.
+/// Proposes one cluster event for each local file of discarded changes. Every node then shows these
+/// events.
 pub async fn report_discarded_change_files(data_dir: PathBuf, cluster: ClusterHandle) {
     let mut views = cluster.cluster_view_watch();
     let mut could_propose = false;
@@ -373,7 +375,7 @@ pub fn pair_warnings(
     warnings
 }
 
-/// Formats the names of the other nodes, without which this node would continue in standalone mode.
+/// Formats the names of the other nodes. In standalone mode, this node would continue without them.
 fn other_node_names(view: &ClusterView) -> Option<String> {
     let names: Vec<String> = view.pair_status.other_nodes.iter().map(|node| node_name(view, *node)).collect();
     let (last, others) = names.split_last()?;
@@ -458,7 +460,8 @@ mod tests {
         assert!(list_discarded_change_files(Path::new("/nonexistent")).is_empty());
     }
 
-    /// Returns the view of node 1 when its peer is unreachable and the probe gave this result.
+    /// Returns the cluster view of node 1 while its peer is unreachable. `probe` is the result of
+    /// the service network probe.
     fn cluster_view_without_peer(
         policy: PairPolicy,
         probe: Option<(Option<bool>, Option<&str>)>,

@@ -24,8 +24,9 @@ pub struct ForwardingPlanOutcome {
     /// The forwarding plan for the data path. Its revision is the Raft log index of the cluster
     /// state.
     pub forwarding_plan: ForwardingPlan,
-    /// A warning for each service that this release cannot forward. A newer member of the cluster
-    /// may support a mode that this node does not, and the other services must keep working.
+    /// A warning for each service that this release cannot forward. A newer cluster member may
+    /// support a mode that this node lacks. Such a service is omitted, so that the other services
+    /// keep working.
     pub omitted_services: Vec<Warning>,
 }
 
@@ -49,8 +50,8 @@ pub fn build_forwarding_plan(state: &State) -> ForwardingPlanOutcome {
     }
 }
 
-/// Returns a warning for each backend of a `dsr` service that is outside this node's subnets `own`
-/// (address and prefix length).
+/// Returns a warning for each `dsr` backend outside this node's subnets. `own` lists those subnets
+/// as address and prefix length.
 ///
 /// Mode `dsr` rewrites only the destination MAC address, so it cannot reach a backend behind a
 /// router: the router would send the packet back to the VIP.
@@ -65,9 +66,9 @@ pub fn non_adjacent_dsr_backends(state: &State, own: &[(IpAddr, u8)]) -> Vec<War
         .collect()
 }
 
-/// Returns a warning for each inside VIP that is outside the subnets of all inside interfaces, if
-/// the node has several. The node cannot tell which interface such a VIP belongs to, so it replies
-/// on all of them.
+/// Returns a warning for each entry of `inside_vips` that matches no subnet of an inside interface.
+/// Only a node with several inside interfaces warns. It cannot tell which interface such a VIP
+/// belongs to, so it replies on all of them.
 ///
 /// `inside` holds the addresses and prefix lengths of each inside interface.
 pub fn inside_vips_outside_subnets(state: &State, inside: &[Vec<(IpAddr, u8)>]) -> Vec<Warning> {

@@ -1,5 +1,5 @@
-//! Estimates how long HAProxy needs for the password hashes of a configuration. It computes every
-//! hash once at each start, one after the other.
+//! Estimates the time that HAProxy spends on password hashes. At each start, HAProxy computes every
+//! configured hash once, one after the other.
 
 use std::time::Duration;
 

@@ -20,8 +20,8 @@ use super::{config, hash_cost};
 
 /// Time limit for starting HAProxy. Loading thousands of certificates takes seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// The estimated time for HAProxy to compute all password hashes is multiplied by this factor and
-/// added to [`START_TIMEOUT`]. The factor allows for a slow or busy machine.
+/// A safety factor for slow or busy machines. The start timeout is [`START_TIMEOUT`] plus this
+/// factor times the estimated password hashing time.
 const PASSWORD_HASH_TIME_SAFETY_FACTOR: u32 = 10;
 /// Length of the accept queue of each listening socket.
 const LISTEN_BACKLOG: i32 = 4096;
@@ -39,8 +39,8 @@ pub(super) struct ListenSockets<'a> {
 pub(super) struct StartingHaproxyProcess {
     /// `None` once [`StartingHaproxyProcess::poll`] has returned a result.
     process: Option<HaproxyProcess>,
-    /// A connection on which a command was sent to HAProxy's runtime API. The process is ready when
-    /// it responds.
+    /// A runtime API connection with a pending command. The response to that command shows that
+    /// HAProxy is ready.
     readiness_probe: UnixStream,
     runtime_api_socket: PathBuf,
     deadline: Instant,

@@ -44,8 +44,8 @@ pub struct Listener {
     pub tls_by_host: BTreeMap<String, Arc<ClientTls>>,
     /// The client inactivity timeout in ms. `None` selects the default.
     pub client_timeout_ms: Option<u32>,
-    /// Whether any service on this listener has access rules, which requires stricter path
-    /// validation.
+    /// Whether any service on this listener has access rules. Such a listener validates paths more
+    /// strictly.
     pub restricts_access: bool,
     /// The routes, keyed by host and path prefix. A host may be a wildcard such as `*.example.com`,
     /// or `*` for the default.
@@ -73,14 +73,15 @@ impl ClientTls {
         }
     }
 
-    /// Returns whether these settings reject clients that the default settings accept.
+    /// Returns whether these settings are stricter than the defaults, and therefore reject some
+    /// clients.
     fn is_stricter_than_default(&self) -> bool {
         self.client_ca.is_some() || self.profile == Some(TlsProfile::Modern)
     }
 }
 
-/// The lower-case name and the value of a header that a request must have. An empty value matches
-/// any value.
+/// A header that a request must have, as a lower-case name and a value. An empty value matches any
+/// value.
 pub type HeaderMatch = (String, String);
 
 /// The destinations of the requests for one host and path prefix.
@@ -104,8 +105,9 @@ pub enum RouteTarget {
     TlsRedirect(u16),
 }
 
-/// The settings of one service, which become a HAProxy backend. Its servers are kept separately,
-/// because they can change without a reload ([`HaproxyServers`](super::servers::HaproxyServers)).
+/// The settings of one service, which become a HAProxy backend.
+/// [`HaproxyServers`](super::servers::HaproxyServers) holds the servers separately, because they
+/// can change without a reload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
     /// Name of the service.
@@ -136,7 +138,7 @@ pub struct Pool {
 pub enum SuspensionReason {
     /// One of the service's custom HAProxy lines is invalid.
     InvalidCustomLine,
-    /// The HAProxy process that has the service's password hashes is still starting.
+    /// The service waits for a new HAProxy process, which is still loading the password hashes.
     LoadingPasswordHashes,
 }
 
@@ -163,12 +165,14 @@ pub struct ClientPolicy {
     /// Denied networks. The most specific network in either list decides. A client that matches
     /// neither list is allowed only if `allow` is empty.
     pub denied_networks: Vec<Network>,
-    /// Maximum number of requests per second from one client, or of connections in mode `tcp`.
+    /// The per-client limit of requests per second. In mode `tcp`, it limits connections per
+    /// second.
     pub rate_limit: Option<u32>,
 }
 
 impl HaproxyConfigModel {
-    /// Builds the model of any configuration, even one that has not been applied.
+    /// Builds the HAProxy model from a configuration document. The document need not have been
+    /// applied.
     pub fn from_document(document: &Document) -> HaproxyConfigModel {
         HaproxyConfigModel::new(document.services.iter().map(|s| (s, s.backends.iter().collect())))
     }

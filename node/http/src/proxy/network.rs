@@ -1,6 +1,6 @@
 //! Maintains the addresses and routes between the data path and this node's proxy
-//! ([`ProxyRoutes`]). The installer updates them for each new cluster state before the data path
-//! gets a lease that depends on that state.
+//! ([`ProxyRoutes`]). The table installer updates them for each new cluster state. The data path
+//! gets the leases for that state only afterwards.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,8 +45,8 @@ struct InstalledRoutes {
 }
 
 impl ProxyNetwork {
-    /// Creates the network state of `node`, whose clients are on the interface `service`. Nothing
-    /// is installed yet.
+    /// Creates the proxy network state of `node`. `service` names the interface that faces the
+    /// clients. Nothing is installed yet.
     pub fn new(node: NodeId, lane: Arc<DataPathState>, service: &str) -> ProxyNetwork {
         ProxyNetwork {
             node,
@@ -120,8 +120,8 @@ impl ProxyNetwork {
             let forwards =
                 || leases.iter().any(|l| l.group == listener.group && l.forward_until > BootTime::now());
             let answers = match group.and_then(|g| g.owner) {
-                // In an active/active group, every forwarding node sends the responses of its local
-                // proxy to the clients itself.
+                // In an active/active group, each forwarding node sends its proxy's responses
+                // directly to the clients.
                 Some(_) if group.is_some_and(|g| g.config.all_active) && forwards() => {
                     ProxyReplyRoute::LocalEngineOrVipOwner(device, vip)
                 }
@@ -151,8 +151,9 @@ fn route_to_vip_owner(links: &[LinkInfo], vip: IpAddr) -> ProxyReplyRoute {
     index.map_or(ProxyReplyRoute::VipOwner(vip), |index| ProxyReplyRoute::InsideVipOwner(index, vip))
 }
 
-/// Returns the inside interface that is up and has the longest prefix match for `vip`. Returns
-/// `None` if a subnet of the service interface (the first of `links`) contains `vip`.
+/// Returns the inside interface with the longest prefix match for `vip`, ignoring interfaces that
+/// are down. Returns `None` if `vip` is in a subnet of the service interface. That interface is the
+/// first of `links`.
 fn inside_interface_for_vip(links: &[LinkInfo], vip: IpAddr) -> Option<&LinkInfo> {
     let common_bits = |own: IpAddr| match (own, vip) {
         (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),

@@ -1,5 +1,5 @@
-//! TLS passthrough: backends terminate TLS themselves, on a VIP and port where the proxy may
-//! terminate it for other hosts.
+//! TLS passthrough: the backends terminate TLS themselves. The proxy may still terminate TLS for
+//! other hosts on the same VIP and port.
 //!
 //! A TCP frontend reads only the server name (SNI) from the ClientHello. It passes the connection
 //! either to the backends of that name, or through an [`InterFrontendSocket`] to the HTTP frontend. The
@@ -19,9 +19,9 @@ use super::model::{Listener, RouteTarget};
 use super::process;
 use super::routes::{append_map_entry, target_name};
 
-/// Maximum number of connections in all SNI frontends together. This is below HAProxy's global
-/// connection limit, because a connection whose TLS the proxy terminates counts a second time in
-/// the HTTP frontend. The SNI frontends must therefore not use up the global limit.
+/// Maximum number of connections in all SNI frontends together. A connection counts a second time
+/// if it continues to the HTTP frontend for TLS termination. This limit is therefore below
+/// HAProxy's global connection limit.
 const MAX_CONNECTIONS: usize = 30_000;
 /// Maximum number of connections in one SNI frontend.
 const MAX_CONNECTIONS_PER_FRONTEND: usize = 15_000;

@@ -27,8 +27,8 @@ const HAPROXY_USER_CANDIDATES: [&str; 2] = ["haproxy", "nobody"];
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of alerts that are kept for each process.
 const MAX_KEPT_HAPROXY_ALERTS: usize = 20;
-/// Time limit for a configuration check, which loads every certificate. It is below the 20 s that
-/// the CLI waits, so that the user sees the reason for the failure.
+/// Time limit for a configuration check, which loads every certificate. The limit is shorter than
+/// the CLI's 20 s timeout, so that the user sees why the check failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Creates an in-memory file that contains `text`.
@@ -73,9 +73,9 @@ impl HaproxyAlert {
     }
 }
 
-/// Runs `haproxy -c` on `config`, which may refer to `files`, and returns its alerts. An empty list
-/// means that HAProxy accepts the configuration, or that this node cannot run HAProxy at all, which
-/// is normal for a witness.
+/// Runs `haproxy -c` on `config` and returns the alerts. `config` may refer to `files`. The list is
+/// empty if HAProxy accepts the configuration, or if this node cannot run HAProxy (normal for a
+/// witness).
 ///
 /// # Errors
 /// Returns a message if the check times out, crashes, or fails without an alert.
@@ -217,8 +217,8 @@ fn read_log(mut stderr: impl BufRead, alerts: &Mutex<Vec<HaproxyAlert>>, only_ch
     }
 }
 
-/// Returns the path of the HAProxy binary. The daemon does the search, because HAProxy's user may
-/// lack access to some directories in `PATH`.
+/// Returns the path of the HAProxy binary. The daemon searches `PATH` itself, because the account
+/// that runs HAProxy may lack access to some directories.
 pub fn find_haproxy_binary() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut locations = std::env::split_paths(&path)
@@ -241,8 +241,8 @@ fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: b
     // may lack access to the daemon's directory.
     command.current_dir("/");
     let prepare = move || {
-        // SAFETY: the block makes only async-signal-safe system calls, with numbers and constant
-        // strings as arguments, as signal-safety(7) requires between fork and exec.
+        // SAFETY: the block makes only async-signal-safe system calls, as signal-safety(7) requires
+        // between fork and exec. Their arguments are numbers and constant strings.
         unsafe {
             // The proxy must not inherit the daemon's protection from the OOM killer.
             let score = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);

@@ -11,9 +11,9 @@ use super::model::{HeaderMatch, Listener, RouteTarget};
 use super::quote::quote;
 use super::redirect::render_redirect;
 
-/// Writes the rules that route each request to its service, or respond if there is none. `file` is
-/// the path of the routing map ([`render_routing_map`]). The rules expect the validated host name
-/// in `txn.host`.
+/// Writes the rules that route each request to its service. A request without a service gets a
+/// response from HAProxy itself. `file` is the path of the routing map ([`render_routing_map`]),
+/// and `txn.host` must hold the validated host name.
 pub fn render_routing_rules(out: &mut String, listener: &Listener, file: &str) {
     // Look up the exact host, then its wildcard, then the default service. Within each, the longest
     // path wins. Regular expressions are not an option: HAProxy compiles them to machine code,
@@ -48,8 +48,9 @@ pub fn render_routing_rules(out: &mut String, listener: &Listener, file: &str) {
     choices.render_rules(out, HostMatch::DefaultService);
     *out += "  http-request return status 404 content-type text/plain string \"no service has this host and path\" if !{ var(txn.to) -m found }\n";
     if listener.has_passthrough() {
-        // A browser may reuse a connection to another host whose certificate also covers a
-        // passthrough host. Status 421 makes it open a new connection (RFC 9110 §15.5.20).
+        // A browser may send a request for a passthrough host over another host's connection, if
+        // one certificate covers both hosts. Status 421 makes the browser open a new connection
+        // (RFC 9110 §15.5.20).
         *out += "  http-request return status 421 content-type text/plain string \"this host requires a separate connection\" if { var(txn.to) -m beg passed: }\n";
     }
     for port in listener.tls_redirect_ports() {
@@ -64,9 +65,9 @@ pub fn render_routing_rules(out: &mut String, listener: &Listener, file: &str) {
     *out += "  use_backend %[var(txn.to)]\n";
 }
 
-/// Writes the rules that store the canonical path in `txn.path`. Like most backends, they treat
-/// `/a%62`, `//ab` and `/./ab` as `/ab`; otherwise a client could bypass the access rules of a
-/// path. Backends receive the original path.
+/// Writes the rules that store the canonical path in `txn.path`. Like most backends, the rules
+/// treat `/a%62`, `//ab` and `/./ab` as `/ab`, so that a client cannot bypass a path's access
+/// rules. Backends receive the original path.
 ///
 /// On hosts that route by path, ambiguous paths are rejected: `..` segments, which browsers never
 /// send, and paths that cannot be decoded but contain encoded letters. If the listener restricts
@@ -77,8 +78,8 @@ fn render_path_rules(out: &mut String, listener: &Listener, file: &str) {
         *out += "  http-request set-var(txn.path) str(%2F)\n";
         return;
     }
-    // Reject a path with malformed percent-encoding if partial decoding could turn it into a
-    // configured path. Some backends decode the valid escapes and ignore the invalid ones.
+    // Some backends decode the valid percent escapes in a path and ignore the invalid ones. Reject
+    // a malformed path if such decoding could turn it into a configured path.
     let has_special = |(_, path): &(String, String)| canonical_path(path).replace("%2F", "").contains('%');
     let escapes = match listener.routes.keys().any(has_special) {
         true => "%0 %1 %2 %3 %4 %5 %6 %7 %8 %9 %a %b %c %d %e %f",
@@ -253,8 +254,8 @@ pub fn render_routing_map(listener: &Listener) -> String {
         append_map_entry(&mut out, &key, &to);
     }
     if listener.routes_by_path() {
-        // These map entries tell [`render_path_rules`] which hosts route by path. A validated host
-        // contains no question mark, so they cannot match a request.
+        // These map entries tell [`render_path_rules`] which hosts route by path. No request can
+        // match the entries, because a validated host name contains no question mark.
         let mut by: BTreeMap<&str, &str> = BTreeMap::new();
         for ((host, path), route) in &listener.routes {
             match path.as_str() {
@@ -288,9 +289,9 @@ pub fn target_name(target: &RouteTarget) -> String {
     }
 }
 
-/// Encodes a path as HAProxy's `url_dec,url_enc` does: exactly the characters that are not
-/// unreserved (RFC 3986 §2.3) are percent-encoded. A literal `?` is kept, and marks the end of the
-/// path.
+/// Encodes a path as HAProxy's `url_dec,url_enc` does. Unreserved characters (RFC 3986 §2.3) stay
+/// literal, and all others are percent-encoded. The exception is a literal `?`, which marks the end
+/// of the path.
 fn canonical_path(path: &str) -> String {
     let bytes = path.as_bytes();
     let digit = |at: usize| bytes.get(at).and_then(|b| char::from(*b).to_digit(16));

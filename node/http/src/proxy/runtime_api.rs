@@ -59,8 +59,8 @@ fn join_commands(commands: Vec<String>) -> impl Iterator<Item = String> {
     })
 }
 
-/// Maximum length in bytes of a chain and key that fit into one buffer (`tune.bufsize`) with the
-/// command.
+/// Maximum combined length in bytes of a certificate chain and its key. Both must fit into one
+/// buffer (`tune.bufsize`) together with the runtime API command.
 const MAX_PEM_LEN: usize = 28 << 10;
 
 /// Replaces the chain and key that were loaded from `file`. Existing connections continue, and new
@@ -84,8 +84,8 @@ pub fn set_certificate(socket: &Path, file: &str, pem: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Changes the HAProxy map that was loaded from `file` from the entries `from` to the entries `to`.
-/// Keys and values must be single words.
+/// Updates a HAProxy map, which `file` identifies. `from` holds the current entries, and `to` holds
+/// the new ones. Keys and values must be single words.
 ///
 /// # Errors
 /// Fails if the process does not respond or rejects a command.
@@ -100,15 +100,16 @@ pub fn update_map(
     execute(socket, gone.chain(new.map(|(k, v)| format!("add map {file} {k} {v}"))).collect())
 }
 
-/// A persistent connection to the runtime API. An old HAProxy process keeps responding on it after
-/// a reload, and does not exit until it is closed. Such a process accepts no new connection, so the
-/// session must stay usable after a timeout.
+/// A persistent connection to the runtime API. After a reload, the old HAProxy process keeps
+/// serving this connection and cannot exit while it is open. The connection must stay usable after
+/// a timeout, because an old process accepts no new ones.
 #[derive(Debug)]
 pub(super) struct RuntimeApiSession {
     stream: UnixStream,
     /// The incomplete response to the last command. `None` if no response is outstanding.
     partial_response: Option<Vec<u8>>,
-    /// The time since which all queries have failed, or `None` if the latest query succeeded.
+    /// The time of the first failure in the current series of failed queries. `None` if the latest
+    /// query succeeded.
     failing_since: Option<Instant>,
 }
 
@@ -147,7 +148,7 @@ impl RuntimeApiSession {
         result.map_err(describe_timeout)
     }
 
-    /// Returns for how long all queries have failed at the time `now`.
+    /// Returns how long queries have been failing without a success, as of `now`.
     pub(super) fn failure_duration(&self, now: Instant) -> Duration {
         self.failing_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
@@ -188,7 +189,8 @@ impl RuntimeApiSession {
     }
 }
 
-/// Replaces `EAGAIN`, with which a socket reports its timeout, by an error that says so.
+/// Converts `EAGAIN` to a descriptive timeout error. A socket returns `EAGAIN` when its timeout
+/// expires.
 fn describe_timeout(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::new(

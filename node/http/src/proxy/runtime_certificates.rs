@@ -48,8 +48,8 @@ pub struct LoadedCertificate {
     pub certificate: Arc<Certificate>,
     /// Whether the certificate has an RSA key.
     pub is_rsa: bool,
-    /// The path under which HAProxy opened the certificate, or `None` if HAProxy was started
-    /// without it.
+    /// The file path that HAProxy loaded the certificate from. `None` if HAProxy started without
+    /// this certificate.
     pub file: Option<String>,
 }
 

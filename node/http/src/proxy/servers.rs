@@ -27,8 +27,8 @@ const HASH_RING_TOTAL_WEIGHT: u32 = 4096;
 /// Number of usable server IDs. HAProxy multiplies an ID by 4096 in 32 bits to place the server on
 /// the hash ring.
 const HASH_RING_POSITIONS: u32 = 1 << 20;
-/// The maximum number of servers of removed backends that HAProxy may hold before it is reloaded.
-/// Each such server uses about 4 KB of memory, or 100 KB with a hash scheduler.
+/// A removed backend leaves an unused server in HAProxy. Too many unused servers force a reload,
+/// and this is the limit. Each uses about 4 KB of memory, or 100 KB with a hash scheduler.
 const MAX_REMOVED_SERVERS_UNTIL_RELOAD: usize = 500;
 
 /// The settings of one HAProxy server.
@@ -36,9 +36,9 @@ const MAX_REMOVED_SERVERS_UNTIL_RELOAD: usize = 500;
 pub struct HaproxyServer {
     /// The backend's address and port.
     pub address: SocketAddr,
-    /// The server ID, which determines the position on the hash ring and identifies the server in
-    /// a stick table. It is derived from the name, so both balancers agree on it. `None` unless the
-    /// service has a hash scheduler or source IP persistence.
+    /// The server ID, which sets the server's position on the hash ring and identifies it in stick
+    /// tables. Both balancers derive the same ID from the server's name. `None` unless the service
+    /// has a hash scheduler or source IP persistence.
     pub hash_ring_id: Option<u32>,
     /// The weight, from 0 to 256. With 0 the server gets only sticky sessions, and with `None` it
     /// gets no requests.
@@ -76,9 +76,8 @@ pub fn servers_from_state(state: &State) -> HaproxyServers {
     all.collect()
 }
 
-/// Disables the HAProxy servers in `failing`, unless that would leave their service without a
-/// server for new clients. The active backend of an `active_backup` service is therefore never
-/// disabled.
+/// Disables the HAProxy servers in `failing`. A service is skipped if it has no other server for
+/// new clients. The active backend of an `active_backup` service is therefore never disabled.
 pub(super) fn disable_failing_servers(servers: &mut HaproxyServers, failing: &ServiceAndBackendNameSet) {
     if failing.is_empty() {
         return;
@@ -125,8 +124,8 @@ fn uses_hash_scheduler(service: &Service) -> bool {
 }
 
 /// Returns the fraction (numerator, denominator) that scales a service's weights to HAProxy's
-/// range. Changing it moves clients on the hash ring, so it ignores backend health. It changes only
-/// when the backend count crosses a power of two.
+/// range. The fraction ignores backend health, because any change moves clients on the hash ring.
+/// The backend count changes the fraction only when it crosses a power of two.
 fn weight_scaling_fraction(service: &ServiceState) -> (u32, u32) {
     let largest = service.configured_backends().map(|b| b.config.weight).max().unwrap_or(1).max(1)
         * service.weight_scale_factor();
@@ -147,8 +146,7 @@ pub struct BackendSectionFilePaths {
     pub ca_certificates: Option<String>,
     /// The map of allowed and denied client networks.
     pub client_acl_map: Option<String>,
-    /// The map from client addresses to servers that HAProxy starts with, for source IP
-    /// persistence.
+    /// The initial client-to-server map for source IP persistence. HAProxy loads it at startup.
     pub persistence_map: Option<String>,
 }
 
@@ -444,8 +442,8 @@ mod tests {
     fn weights_follow_health_backup_and_admin_state() {
         let servers = [("a", "weight = 3"), ("b", ""), ("c", "backup = true"), ("d", "weight = 0")];
         assert_eq!(haproxy_weights("", &servers, &[]), [Some(3), Some(1), Some(0), Some(0)]);
-        // While the primary backends are up, the backup backend stays enabled with weight 0, so
-        // that it keeps its sticky sessions. It gets a weight when they are down.
+        // The backup backend stays enabled with weight 0, so that it keeps its sticky sessions. It
+        // gets a positive weight when the primary backends are down.
         assert_eq!(haproxy_weights("", &servers, &["a", "b"]), [None, None, Some(1), Some(0)]);
         let admin = [("a", "admin = \"draining\""), ("b", "admin = \"disabled\""), ("c", "")];
         assert_eq!(haproxy_weights("", &admin, &[]), [Some(0), None, Some(1)]);

@@ -28,16 +28,16 @@ pub struct CandidateCertificate<'a> {
 
 /// Two flags for ranking a certificate: it is not a placeholder, and it has not expired.
 type CertificateValidityFlags = (bool, bool);
-/// The preference of a certificate; higher is better. Validity counts first, then the later expiry,
-/// then the alphabetically first name.
+/// The rank of a certificate; higher is better. Certificates are compared by validity first. Ties
+/// go to the later expiry, and then to the first name in alphabetical order.
 type CertificateRank<'a> = (CertificateValidityFlags, u64, Reverse<&'a str>);
 
 fn rank_certificate(of: &Certificate, now_ms: u64) -> CertificateRank<'_> {
     ((!of.stands_in, of.not_after_ms > now_ms), of.not_after_ms, Reverse(&of.name))
 }
 
-/// Returns the certificate list, and the time in Unix milliseconds until which it is correct. The
-/// first line is the default certificate.
+/// Returns the certificate list and its expiry time in Unix milliseconds. The first line of the
+/// list is the default certificate.
 pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64) -> (String, u64) {
     let mut best: BTreeMap<(&str, bool), CertificateRank<'_>> = BTreeMap::new();
     for one in offered {
@@ -56,9 +56,9 @@ pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64
                 && best(!one.is_rsa).is_none_or(|(valid, ..)| *valid <= own.0)
         })
     };
-    // Returns the host names that a wildcard certificate covers but that have a better certificate
-    // of the other key type. They must be excluded from the wildcard's entry, because HAProxy
-    // prefers an ECDSA wildcard even to an exact RSA match.
+    // Returns the host names to exclude from a wildcard certificate's entry. These hosts have a
+    // better certificate of the other key type. Without the exclusion, HAProxy would prefer an
+    // ECDSA wildcard even to an exact RSA match.
     let better_below = |one: &CandidateCertificate<'_>, host: &str| -> Vec<&str> {
         let own = rank_certificate(one.certificate, now_ms).0;
         let Some(parent) = host.strip_prefix("*.").filter(|_| own != (true, true)) else { return Vec::new() };
@@ -115,11 +115,12 @@ pub fn render_per_host_crt_list(
     options: &BTreeMap<String, String>,
     now_ms: u64,
 ) -> String {
-    // Clients that match no line get the first certificate with the listener's default options.
+    // A client that matches no `crt-list` line gets the first certificate and the listener's
+    // default options.
     let first = listed.split_whitespace().next().unwrap_or_default();
     let mut text = format!("{first} !*\n");
-    // If a certificate names a host that a wildcard covers, apply the wildcard's TLS options to
-    // that host too. HAProxy prefers the exact match and would skip the wildcard's `crt-list` line.
+    // HAProxy prefers an exact host name in a certificate to a wildcard's `crt-list` line. Such a
+    // host would miss the wildcard's TLS options, so apply them to the host explicitly.
     let single = offered.iter().flat_map(|one| &one.certificate.hosts);
     let single =
         single.filter(|host| covering_wildcard(host).is_some_and(|parent| options.contains_key(&parent)));
@@ -171,8 +172,8 @@ pub fn presented_certificates<'a>(
 mod tests {
     use super::*;
 
-    /// Returns the list at time 10 for certificates that are given as name, RSA flag, expiry and
-    /// hosts.
+    /// Renders the certificate list at time 10. Each input tuple describes a certificate: name, RSA
+    /// flag, expiry and hosts.
     fn certificate_list_text(all: &[(&str, bool, u64, &str)]) -> String {
         let certificates: Vec<Certificate> = all
             .iter()
@@ -215,8 +216,8 @@ mod tests {
             (vec![("a", false, 5, "a.x"), ("b", false, 20, "b.x")], "b|a|"),
             (vec![("stand-in", false, 99, "a.x b.x"), ("z", false, 20, "a.x")], "z|stand-in b.x|"),
             (vec![("a", false, 20, ""), ("b", false, 20, "a.x")], "a|b|"),
-            // A placeholder wildcard excludes hosts that have a real certificate of the other key
-            // type.
+            // A placeholder wildcard certificate is not offered for a host that has a real
+            // certificate of the other key type.
             (
                 vec![("rsa", true, 30, "a.x"), ("stand-in", false, 99, "*.x x"), ("z", true, 5, "b.x")],
                 "rsa|z|stand-in *.x !a.x !b.x|stand-in x|",

@@ -22,12 +22,11 @@ use super::stick_table::PersistenceStore;
 /// A service name and a backend name. An empty backend name stands for [`PROXY_PSEUDO_BACKEND_ID`].
 pub(super) type ServiceAndBackendName = (String, String);
 
-/// The pseudo backend ID for responses that the proxy generated itself, and for requests in the
-/// queue of the service.
+/// The ID of a pseudo backend in the statistics. It counts the proxy's own responses and the
+/// service's queued requests.
 pub const PROXY_PSEUDO_BACKEND_ID: u32 = 0;
 
-/// How long an old HAProxy process may remain unresponsive after its first timeout before it is
-/// killed.
+/// An unresponsive old HAProxy process is killed this long after its first timeout.
 const MAX_UNRESPONSIVE_TIME: Duration = Duration::from_secs(8);
 /// How long an old HAProxy process may take to exit after its runtime API connection was lost.
 const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -74,8 +73,8 @@ pub struct BackendStatisticsEntry {
 pub struct ProxyStatistics {
     /// This lock is never held during I/O.
     process_registry: Mutex<ProcessRegistry>,
-    /// Old HAProxy processes that still have connections. This lock is held while they are polled,
-    /// and must be taken before `process_registry`.
+    /// Old HAProxy processes that still have connections. This lock is held while the processes are
+    /// polled. Take it before `process_registry`.
     replaced_processes: Mutex<Vec<ReplacedProcess>>,
     stick_table_store: Arc<PersistenceStore>,
 }
@@ -86,9 +85,10 @@ struct ProcessRegistry {
     newest_runtime_api_socket: Option<PathBuf>,
     /// The number of times that a new HAProxy process has replaced the previous one.
     process_replacement_count: u64,
-    /// The Raft log index of the cluster state whose backends the newest HAProxy process uses.
+    /// The newest HAProxy process uses the backends from the cluster state at this Raft log index.
     applied_raft_index: u64,
-    /// The totals of all processes that have exited, for backends that still exist.
+    /// The per-backend totals of all exited HAProxy processes. Removed backends are dropped from
+    /// this map.
     exited_process_totals: BTreeMap<ServiceAndBackendName, BackendStatistics>,
 }
 
@@ -98,16 +98,15 @@ struct ReplacedProcess {
     runtime_api_session: RuntimeApiSession,
     /// The statistics from the last poll.
     last_statistics: Vec<(ServiceAndBackendName, BackendStatistics)>,
-    /// The filters that select which client sessions this old HAProxy process must still close. The
-    /// list stays short, because the process is killed once it has been unresponsive for
+    /// The pending filters, which select the client sessions to close in this old HAProxy process.
+    /// The list stays short, because an unresponsive process is killed after
     /// [`MAX_UNRESPONSIVE_TIME`].
     sessions_to_close: Vec<SessionFilter>,
 }
 
 impl ReplacedProcess {
-    /// Closes the client sessions that are due to be closed in this old HAProxy process. Returns
-    /// whether the process still has client connections. If it has none, its final statistics are
-    /// read.
+    /// Closes the selected client sessions of this old HAProxy process. Returns whether the process
+    /// still has client connections. If none remain, this method also reads the final statistics.
     fn poll(&mut self) -> io::Result<bool> {
         self.close_pending_sessions()?;
         let jobs = |line: &str| line.strip_prefix("Jobs: ")?.trim().parse::<u32>().ok();
@@ -122,8 +121,8 @@ impl ReplacedProcess {
 }
 
 impl ProxyStatistics {
-    /// Registers a new HAProxy process. Call this before the previous one, which has the ID
-    /// `previous_pid`, is told to stop.
+    /// Registers a new HAProxy process. Call this before stopping the previous process,
+    /// `previous_pid`.
     ///
     /// # Errors
     /// Fails if no session to the previous process can be opened. The new process is registered
@@ -153,7 +152,7 @@ impl ProxyStatistics {
         result
     }
 
-    /// Records that the newest HAProxy process has the backends of the state at Raft log index
+    /// Records that the newest HAProxy process has applied all backend changes up to Raft log index
     /// `index`.
     pub(super) fn set_applied_raft_index(&self, index: u64) {
         lock(&self.process_registry).applied_raft_index = index;
@@ -177,8 +176,8 @@ impl ProxyStatistics {
         }
     }
 
-    /// Closes the runtime API sessions to old HAProxy processes that have no client connections
-    /// left, which lets them exit. Call this periodically.
+    /// Lets each idle old HAProxy process exit by closing its runtime API session. A process is
+    /// idle when it has no client connections. Call this periodically.
     ///
     /// Returns the ID and the last error of each process that can no longer be controlled at the
     /// time `now`. The caller must kill these processes.
@@ -379,7 +378,8 @@ fn parse_show_stat(text: &str) -> Vec<(ServiceAndBackendName, BackendStatistics)
     };
     let (services, mut servers): (Vec<_>, Vec<_>) =
         lines.filter_map(server).partition(|((_, server), _)| server == "BACKEND");
-    // The proxy's own responses are those of the service minus those of its servers.
+    // Count the responses that the proxy generated itself: subtract the servers' responses from the
+    // service's total.
     let own = services.into_iter().map(|((service, _), all)| {
         let of_servers = servers.iter().filter(|((of, _), _)| *of == service);
         let answers = of_servers.fold(all.responses_by_class, |mut left, (_, server)| {

@@ -34,7 +34,7 @@ pub struct SourcePersistence {
     pub timeout_ms: u32,
     /// The prefix lengths that identify an IPv4 client and an IPv6 client.
     pub client_prefix_lengths: (u32, u32),
-    /// The map from clients to server names that a new HAProxy process starts with.
+    /// The initial map from clients to server names. A new HAProxy process loads it at startup.
     pub initial_client_to_server_map: String,
 }
 
@@ -61,9 +61,9 @@ fn table_name(service: &str) -> String {
 /// Writes the section that holds the stick table of a service with persistence.
 pub(super) fn render_table(out: &mut String, pool: &Pool) {
     let Some(SourcePersistence { timeout_ms, .. }) = &pool.persistence else { return };
-    // The stick table stores `conn_cnt` to distinguish entries that a client has used from entries
-    // that only the daemon has written. It stores `conn_cur` so that an entry's timeout restarts
-    // when a connection closes.
+    // The stick table stores two counters. `conn_cnt` shows whether a client has used an entry, or
+    // only the daemon has written it. `conn_cur` makes an entry's timeout restart when a connection
+    // closes.
     let _ = writeln!(
         out,
         "backend {}\n  stick-table type ipv6 size {MAX_CLIENTS} expire {timeout_ms}ms store conn_cnt,conn_cur",

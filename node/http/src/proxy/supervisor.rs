@@ -56,8 +56,8 @@ const OLD_PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long this node keeps reporting its proxy as usable while HAProxy restarts.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Maximum number of old HAProxy processes that may keep their connections after reloads. Beyond
-/// it, the oldest is killed.
+/// Maximum number of old HAProxy processes that may keep their connections after reloads. If there
+/// are more, the oldest process is killed.
 const MAX_REPLACED_PROCESSES: usize = 16;
 /// How long `status` warns about a single crash of HAProxy. A monitoring system that polls every
 /// five minutes still sees the warning.
@@ -121,7 +121,7 @@ struct SupervisorThread {
     old_processes_checked_at: Instant,
     haproxy_start_count: u64,
     next_retry_at: Option<Instant>,
-    /// The time since which HAProxy has been needed but has not been running.
+    /// The start of the current outage, during which HAProxy is needed but not running.
     haproxy_down_since: Option<Instant>,
     status_reported_at: Option<Instant>,
     session_closer: SessionCloser,
@@ -220,8 +220,8 @@ impl ProxySupervisor {
         })
     }
 
-    /// Sets the backends that are up but fail this node's own health checks. The proxy avoids them
-    /// while their service has another backend.
+    /// Sets the backends that are marked up but fail this node's own health checks. The proxy
+    /// avoids such a backend if its service has an alternative.
     pub fn set_failing_backends(&self, backends: ServiceAndBackendNameSet) {
         *self.failing_backends.lock().unwrap_or_else(PoisonError::into_inner) = backends;
     }
@@ -481,8 +481,8 @@ impl SupervisorThread {
         else {
             return result;
         };
-        // While a reload is pending or failing, keep the known backends of the running process up
-        // to date.
+        // A reload is pending or failing. Meanwhile, keep updating the backends that the running
+        // process already has.
         let updated = match self.starting_proxy {
             // Keep removed backends serving in the old HAProxy process, because their replacements
             // exist only in the process that is starting.
@@ -538,9 +538,10 @@ impl SupervisorThread {
         let gap =
             self.haproxy_down_since.is_some_and(|since| now.duration_since(since) < RESTART_GRACE_PERIOD);
         let is_listed = state.proxies.contains(&self.node);
-        // Services with basic authentication (`users`) may be suspended while HAProxy starts. Do
-        // not report this proxy as usable then, if that would take clients away from a fully
-        // working proxy on another node.
+        // Services with basic authentication (`users`) may be suspended while HAProxy starts.
+        // During that time, this proxy must not take clients away from a fully working proxy on
+        // another node. It reports itself as usable only if the cluster already lists it, or lists
+        // no proxy at all.
         let is_usable = |running: &RunningProxy| {
             !running.has_suspended_auth_services || is_listed || state.proxies.is_empty()
         };
@@ -590,8 +591,8 @@ impl RunningProxy {
     }
 }
 
-/// Kills an old HAProxy process, unless it has exited. Without its runtime API, its connections to
-/// a backend that fails or is disabled could not be closed.
+/// Kills an old HAProxy process, unless it has exited. The process has lost its runtime API, so the
+/// daemon could not close its connections to failed or disabled backends.
 fn kill_unresponsive_process(process: &mut HaproxyProcess, error: &io::Error) {
     if matches!(process.child.try_wait(), Ok(None)) {
         tracing::error!(

@@ -1,5 +1,4 @@
-//! Gives a backend with a `dns_name` a new address when the name no longer resolves to its current
-//! one.
+//! Updates the address of a backend when its `dns_name` no longer resolves to the current address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

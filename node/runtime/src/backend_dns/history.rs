@@ -90,8 +90,8 @@ impl DnsResponseHistory {
     }
 
     /// Returns whether `endpoint` is missing from DNS but is still within its grace period before
-    /// removal. If `is_down` is true, the backend has no connections to lose and gets no extra
-    /// time.
+    /// removal. A backend that is down (`is_down`) has no connections to lose. It therefore gets no
+    /// extra time when the DNS responses rotate.
     pub(super) fn is_in_grace_period(&self, endpoint: SocketAddr, is_down: bool, now: Instant) -> bool {
         let Some(absence) = self.missing_endpoints.get(&endpoint) else { return false };
         let absent_for = now.duration_since(absence.missing_since);
@@ -115,7 +115,8 @@ mod tests {
         SocketAddr::from(([192, 0, 2, host], 80))
     }
 
-    /// A DNS name whose endpoint 1 is in use, with a simulated clock.
+    /// The response history of a simulated DNS name, and a simulated clock. A backend uses test
+    /// endpoint 1.
     struct SimulatedDnsName(DnsResponseHistory, Instant);
 
     impl SimulatedDnsName {
@@ -123,7 +124,8 @@ mod tests {
             SimulatedDnsName(DnsResponseHistory::default(), Instant::now())
         }
 
-        /// Runs rounds with the same response, and returns whether endpoint 1 is then gone.
+        /// Simulates `rounds` DNS lookups that all return `hosts`. Returns whether test endpoint 1
+        /// then counts as removed.
         fn is_endpoint_gone_after_lookups(&mut self, rounds: usize, hosts: &[u8]) -> bool {
             let record = |host: &u8| PoolRecord { endpoint: test_endpoint(*host), priority: 0, weight: 1 };
             let response: RecordsByEndpoint = hosts.iter().map(record).map(|r| (r.endpoint, r)).collect();

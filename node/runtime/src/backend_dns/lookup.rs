@@ -145,8 +145,8 @@ fn collect_records_by_endpoint(found: impl Iterator<Item = (SocketAddr, u16, u16
     records
 }
 
-/// Looks up SRV records and the addresses of their targets, which it adds to `targets`. A target
-/// whose lookup fails keeps its addresses from `known_targets`.
+/// Looks up SRV records, and adds the addresses of their target hosts to `targets`. If a target's
+/// lookup fails, the target keeps its addresses from `known_targets`.
 async fn look_up_srv(
     name: &str,
     known_targets: &SrvTargetAddresses,

@@ -9,8 +9,8 @@ use komainu_proto::domain::{Health, Service};
 use super::lookup::{DnsSource, RecordsByEndpoint};
 use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameState, DnsNameStates, EndpointsInUse};
 
-/// Returns each service that discovers backends through DNS, with its `backend_dns` both as text
-/// and parsed.
+/// Returns each service that discovers backends through DNS. Each item also holds the `backend_dns`
+/// setting, as text and in parsed form.
 fn services_with_dns_discovery(state: &State) -> impl Iterator<Item = (&ServiceState, &String, DnsSource)> {
     state.services.iter().filter(|service| !service.is_further).filter_map(|service| {
         let name = service.config.backend_dns.as_ref()?;
@@ -54,7 +54,8 @@ pub(super) fn find_changed_dns_pools(
     }
 }
 
-/// Returns the records that a service should have, and adds warnings about those it cannot use.
+/// Returns the DNS records that a service's backends should match. Adds warnings about unusable
+/// records to `findings`.
 ///
 /// # Errors
 /// Fails if DNS has no usable record. The service then keeps its backends.

@@ -48,9 +48,9 @@ pub(super) type DnsNameStates = BTreeMap<DnsSource, DnsNameState>;
 #[derive(Debug)]
 pub(super) struct BackendUpdate {
     pub(super) change: Change,
-    /// The warning that a balancer shows if it cannot resolve the DNS name. It decides which node
-    /// proposes the backend change: this node does so only if all live balancers with lower IDs
-    /// show this warning (same code and subject).
+    /// The warning that a balancer shows if it cannot resolve the DNS name. This node proposes the
+    /// backend change only if all live balancers with lower IDs show this warning. Warnings are
+    /// compared by code and subject.
     pub(super) unresolved_warning: Warning,
 }
 
@@ -128,8 +128,8 @@ async fn refresh_dns_names(names: &mut DnsNameStates, in_use: EndpointsInUse) {
     }
 }
 
-/// Proposes the updates that this balancer is responsible for. Returns a warning for each move that
-/// the cluster rejects.
+/// Proposes the backend updates that this balancer is responsible for. Returns a warning for each
+/// address change that the cluster rejects.
 async fn propose_updates(
     cluster: &ClusterHandle,
     view: &ClusterView,

@@ -30,9 +30,9 @@ use tokio::sync::watch;
 use self::shared::{FlowSyncShared, TableInstallerRequest};
 pub use self::shared::{FlowSyncTotals, flow_sync_address};
 
-/// The timeout for the standbys to acknowledge flow updates before new forwarding tables are
-/// installed. The new tables could hash these flows to other backends. The timeout allows a few
-/// round trips, and limits the delay that a dead or slow standby causes.
+/// How long the installer waits for the standbys to acknowledge flow updates. It waits because new
+/// forwarding tables could hash these flows to other backends. The timeout allows a few round
+/// trips, and limits the delay from a dead or slow standby.
 const FLUSH_ACK_TIMEOUT: Duration = Duration::from_millis(50);
 /// The timeout for importing deferred flows after new forwarding tables are installed. The import
 /// can delay a lease by at most this long.
@@ -100,14 +100,14 @@ impl FlowSync {
         self.shared_state.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the nodes that have received all flows of the groups that this node owns, apart from
-    /// updates in flight. Never blocks.
+    /// Returns the standbys that have a full copy of the flows in this node's VIP groups. Updates
+    /// may still be in flight. Never blocks.
     pub fn synced_standbys(&self) -> Vec<NodeId> {
         load_node_ids(&self.shared_state.synced_standbys)
     }
 
-    /// Returns the peers that have sent this node a full copy of their tracked connections, except
-    /// for updates in flight. This covers the VIP groups that each peer forwards. Never blocks.
+    /// Returns the peers that have sent this node a full copy of their flows. Each copy covers the
+    /// VIP groups that the peer forwards, and updates may still be in flight. Never blocks.
     pub fn peers_that_sent_all_flows(&self) -> Vec<NodeId> {
         load_node_ids(&self.shared_state.fully_received_peer_ids)
     }
@@ -130,8 +130,8 @@ impl FlowSync {
         self.send_request(TableInstallerRequest::Flush, FLUSH_ACK_TIMEOUT);
     }
 
-    /// Blocks until the flows that were waiting for the forwarding tables of Raft log index `index`
-    /// have been imported, or for at most [`FLOW_IMPORT_TIMEOUT`].
+    /// Waits for the import of deferred flows, for at most [`FLOW_IMPORT_TIMEOUT`]. These flows
+    /// needed the forwarding tables of Raft log index `index`.
     pub fn wait_for_imports(&self, index: u64) {
         self.send_request(|reply| TableInstallerRequest::WaitForImports(index, reply), FLOW_IMPORT_TIMEOUT);
     }

@@ -58,8 +58,8 @@ pub(super) struct FlowSyncShared {
 pub(super) enum TableInstallerRequest {
     /// Asks for a reply once every synchronised standby has acknowledged all updates so far.
     Flush(SyncSender<()>),
-    /// Asks for a reply once the flows that were waiting for the forwarding tables of this Raft log
-    /// index have been imported.
+    /// Asks for a reply once the deferred flows have been imported. These flows needed the
+    /// forwarding tables of this Raft log index.
     WaitForImports(u64, SyncSender<()>),
 }
 

@@ -55,8 +55,8 @@ pub(super) struct SyncWorker {
     owned_groups: Vec<GroupOwnership>,
     requests_awaiting_standby_acks: Vec<(SyncBarrier, SyncSender<()>)>,
     flow_updates: Vec<FlowUpdate>,
-    /// The time of the latest flow update. The thread uses it, together with
-    /// `last_urgent_update_at`, to batch updates instead of waking for each.
+    /// The time of the latest flow update. The thread uses this field and `last_urgent_update_at`
+    /// to batch updates, so that it does not wake for each one.
     last_update_at: Option<Instant>,
     last_urgent_update_at: Option<Instant>,
 }
@@ -313,7 +313,7 @@ impl SyncWorker {
         for _ in 0..MAX_BATCH_SIZE {
             let owned = &self.owned_groups;
             // During a graceful handover this node keeps forwarding for a while. Hold back the new
-            // owner's flow updates until then, so that they do not overwrite local flows.
+            // owner's flow updates during that time, so that they do not overwrite local flows.
             let blocked = |theirs: &[GroupOwnership]| {
                 theirs.iter().any(|t| {
                     owned.iter().any(|o| o.group == t.group && o.ownership_epoch < t.ownership_epoch)

@@ -33,14 +33,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Excluding a proxy breaks the connections to it, so a short interruption must not be enough.
 const MAX_MISSED_PROBES: u32 = 3;
 
-/// The proxies that this node cannot reach, or that cannot reach the backends.
+/// The proxies that this node must avoid. Either this node cannot reach them, or they cannot reach
+/// the backends.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnreachableProxies {
     /// The ID of this node. It is `None` until an unreachable proxy has been found.
     own_node: Option<NodeId>,
     nodes: BTreeSet<NodeId>,
-    /// The balancers whose proxies cannot reach any backend of a service, each with the VIP group
-    /// ([`find_proxies_without_backends`]).
+    /// Pairs of VIP group and balancer. The balancer's proxy reaches none of the backends of some
+    /// service in that group ([`find_proxies_without_backends`]).
     proxies_reaching_no_backend: BTreeSet<(GroupId, NodeId)>,
 }
 
@@ -90,8 +91,8 @@ fn exclude_proxies_from_maglev_table(
     }
 }
 
-/// Returns the listeners of the groups that are announced as routes. The balancers of any other
-/// group share a network.
+/// Returns the listeners of the VIP groups with `announce = "route"`. For all other groups, the
+/// balancers share a network.
 fn listeners_of_routed_groups(state: &State) -> impl Iterator<Item = &ServiceState> {
     let listeners = state.listeners.iter().map(Arc::as_ref);
     listeners.filter(move |l| state.group(l.group).is_some_and(|g| g.config.announce == Announce::Route))
@@ -101,7 +102,7 @@ fn listener_proxy_address(listener: &ServiceState, node: NodeId) -> IpAddr {
     internal_proxy_address(node, listener.group, listener.config.vip.is_ipv4())
 }
 
-/// Returns the peers that cannot reach any backend of a service, although another balancer can.
+/// Returns the peers that reach none of a service's backends while another balancer reaches some.
 /// Only active/active groups are considered. `known` is the result of the previous call.
 ///
 /// Each change moves open connections to another proxy, which breaks them. A known balancer
@@ -163,8 +164,8 @@ fn probe_link(link: &LinkInfo, addresses: Vec<IpAddr>) -> Option<BTreeSet<IpAddr
     }
 }
 
-/// Probes the other balancers' proxies, and has a new forwarding plan installed whenever the result
-/// changes. Never returns, and is cancel-safe.
+/// Probes the other balancers' proxies. Each change in their reachability triggers the installation
+/// of a new forwarding plan. Never returns, and is cancel-safe.
 pub async fn run_proxy_probe_loop(
     data_path: Arc<DataPathAdapter>,
     installer: Arc<ForwardingTableInstaller>,

@@ -11,8 +11,9 @@ use prost::Message;
 
 use crate::installer::DataPathAdapter;
 
-/// The interval at which a former owner polls the new owner. This interval plus [`QUERY_TIMEOUT`]
-/// is shorter than the default grace period, during which the former owner keeps forwarding anyway.
+/// The interval at which a former owner polls the new owner. The former owner keeps forwarding for
+/// a grace period anyway. This interval plus [`QUERY_TIMEOUT`] is shorter than the default grace
+/// period.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time limit for the new owner's response.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,8 +21,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Keeps the data path informed of the groups whose addresses are moving to another owner. Never
 /// returns.
 pub async fn track_outgoing_address_moves(path: Arc<DataPathAdapter>, cluster: ClusterHandle) {
-    // Maps each VIP group to the latest epoch whose owner has confirmed that it received the
-    // group's addresses.
+    // A new owner confirms when it has received a VIP group's addresses. This map holds the latest
+    // confirmed epoch of each group.
     let mut arrived: BTreeMap<GroupId, u64> = BTreeMap::new();
     loop {
         let view = cluster.cluster_view_watch().borrow().clone();
@@ -43,8 +44,8 @@ pub async fn track_outgoing_address_moves(path: Arc<DataPathAdapter>, cluster: C
     }
 }
 
-/// Returns the groups that this node owned earlier and whose traffic may still arrive here, each
-/// with its current epoch and owner.
+/// Returns the VIP groups that this node used to own, if their traffic may still arrive here. Each
+/// item includes the group's current epoch and owner.
 fn groups_moving_to_new_owner(
     view: &ClusterView,
     path: &DataPathAdapter,
@@ -67,9 +68,9 @@ pub async fn query_address_moves(cluster: &ClusterHandle, owner: NodeId) -> Opti
     NodeAnswer::decode(answer.ok()?.ok()?).ok()?.answer
 }
 
-/// Returns whether the owner's response confirms that the VIP group's addresses moved to it in
-/// `epoch` or later. A rejected query also counts as complete, because that owner has no hook or
-/// runs an older release.
+/// Returns whether the new owner confirms that it received the VIP group's addresses in `epoch` or
+/// later. The move also counts as complete if the owner rejects the query. Such an owner has no
+/// hook or runs an older release.
 pub fn has_move_completed(answer: Option<&Answer>, group: GroupId, epoch: u64) -> bool {
     match answer {
         Some(Answer::Moves(answer)) => {

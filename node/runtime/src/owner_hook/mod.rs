@@ -61,8 +61,8 @@ impl AddressMoveTracker {
         self.lock().clone()
     }
 
-    /// Returns the progress of the address moves as the response to a former owner's query, or
-    /// `None` without an owner hook.
+    /// Returns the response to a former owner's query: the progress of the address moves. Returns
+    /// `None` if this node has no owner hook.
     pub fn move_progress_response(&self) -> Option<MovesAnswer> {
         let as_sent = |p: &AddressMoveProgress| GroupMove {
             group: p.owned_group.group.0,

@@ -15,8 +15,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::AddressMoveTracker;
 use super::schedule::{OwnedGroup, OwnerHookSchedule};
 
-/// The interval between lease checks. It is small compared with the second that the fastest cloud
-/// provider needs to move an address.
+/// The interval between lease checks. It is small compared with an address move, which takes a
+/// second even at the fastest cloud provider.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the owner hook whenever it is due. Never returns.

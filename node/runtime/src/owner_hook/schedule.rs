@@ -22,8 +22,8 @@ use tokio::time::Instant;
 /// failure.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// The owner hook is run again periodically even after it succeeds. This is the first delay, which
-/// doubles after each further success.
+/// The delay before the owner hook runs again after its first success. The hook keeps running
+/// periodically, and the delay doubles after each further success.
 const FIRST_HOOK_RERUN_DELAY: Duration = Duration::from_secs(5);
 
 /// A group that this node owns, with the values that are passed to the hook.
@@ -100,8 +100,8 @@ impl OwnerHookSchedule {
         due.map(start).collect()
     }
 
-    /// Returns whether a running owner hook may continue. It may if this node still holds the
-    /// lease, with the same epoch and addresses as in `owned`.
+    /// Returns whether a running owner hook may continue. This node must still hold the lease, and
+    /// the epoch and addresses must match `owned`.
     pub fn is_hook_run_still_valid(&self, owned: &OwnedGroup) -> bool {
         self.groups.get(&owned.group).is_some_and(|progress| progress.owned_group == *owned)
     }

@@ -311,8 +311,8 @@ fn any_cluster_config() -> impl Strategy<Value = Document> {
 }
 
 proptest! {
-    /// Regression test: the data path rejected a valid configuration when a service's base Maglev
-    /// table still held backends that were no longer valid for it.
+    /// Regression test: the data path rejected a valid configuration. The cause was a service's
+    /// base Maglev table, which still held backends that had become invalid for the service.
     #[test]
     fn every_accepted_configuration_compiles_to_tables(documents in prop::collection::vec(any_cluster_config(), 2..8)) {
         let mut world = ClusterStateFixture(State::default());

@@ -14,8 +14,8 @@ use komainu_proto::domain::{AdminState, BackendId, Health};
 
 /// The number of consecutive equal results that decide whether a backend is reachable.
 const MIN_CONSECUTIVE_CHECK_RESULTS: u32 = 3;
-/// A backend counts as failing only on this node after `fall` plus this many failed health checks.
-/// The margin gives the owner time to mark the backend down if it fails for all balancers.
+/// A backend counts as locally failing after `fall` plus this many failed health checks. If the
+/// backend fails for all balancers, the margin gives the owner time to mark it down.
 const FAILED_CHECKS_BEYOND_FALL: u32 = 2;
 
 /// Whether a node reaches at least one backend of a service.
@@ -43,8 +43,8 @@ pub(super) fn service_reachability(
     )
 }
 
-/// Returns the backends of `all_active` groups that the owner considers up, but that fail this
-/// node's health checks.
+/// Returns the backends that fail this node's health checks although the owner considers them up.
+/// Only `all_active` groups are examined.
 pub(super) fn find_locally_failing_backends(
     view: &ClusterView,
     checker: &HealthChecker,

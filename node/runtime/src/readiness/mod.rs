@@ -28,8 +28,9 @@ use crate::networks::LocalSubnets;
 
 /// The interval between measurements of this node's readiness.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
-/// After measuring readiness, this node pauses for at least the measurement time multiplied by this
-/// factor. Even a very large configuration therefore uses at most a twentieth of a CPU.
+/// This node pauses after it measures its readiness. The pause lasts at least this factor times the
+/// duration of the measurement. Even a very large configuration therefore uses at most a twentieth
+/// of a CPU.
 const PAUSE_AFTER_MEASUREMENT_FACTOR: u32 = 19;
 /// The longest pause between readiness measurements.
 const MAX_MEASUREMENT_PAUSE: Duration = Duration::from_millis(400);
@@ -48,8 +49,8 @@ struct GroupReadinessState {
     routing_reconfigurations: u64,
 }
 
-/// Reports this node's readiness whenever it changes, and withdraws the routes of `all_active`
-/// groups that other balancers serve better. Never returns, and is cancel-safe.
+/// Reports this node's readiness whenever it changes. Also withdraws an `all_active` group's routes
+/// if other balancers serve the group better. Never returns, and is cancel-safe.
 pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterHandle) {
     let mut histories: BTreeMap<GroupId, GroupReadinessState> = BTreeMap::new();
     let mut reported: Option<Arc<Readiness>> = None;
@@ -111,9 +112,9 @@ impl GroupReadinessState {
             (true, false) => ServingRole::Serving,
             (true, true) => ServingRole::ServingAfterSwitchover,
         };
-        // A switchover to this node resets its readiness backoff. The reset must be explicit,
-        // because a balancer that has withdrawn its routes counts as a standby even when it becomes
-        // the owner.
+        // A switchover to this node resets its readiness backoff. A balancer with withdrawn routes
+        // still counts as a standby when it becomes the owner. The reset must therefore be
+        // explicit.
         let switchover = group.wanted.filter(|_| is_chosen).map(|w| w.index);
         if switchover.is_some() && switchover != self.last_switchover {
             self.last_switchover = switchover;
@@ -160,8 +161,8 @@ impl GroupReadinessState {
     }
 }
 
-/// Returns the readiness of the other balancers that forward for `all_active` groups and will keep
-/// doing so. Balancers that report no readiness are omitted.
+/// Returns the readiness of the other balancers that forward traffic for `all_active` groups. Omits
+/// balancers that are about to stop forwarding or that report no readiness.
 fn peer_balancer_readiness(view: &ClusterView, group: GroupId) -> Vec<Option<GroupReadiness>> {
     let others = view.members.iter().filter(|m| m.forwards_active_active_groups && m.node.id != view.node.id);
     let staying = others.filter(|m| !view.state.drained.contains(&m.node.id));

@@ -75,7 +75,8 @@ impl ReadinessSources {
                     .filter_map(|ipv4| self.measure_route_announcement(view, group, &services, ipv4)),
             );
         } else if !self.owner_hook_progress.is_routed() {
-            // The kernel needs a subnet on an interface to route the replies of local programs.
+            // The kernel can route the replies of local programs only if an interface has a subnet
+            // that contains the VIP.
             let mut local_vips = group.config.vips.iter().chain(&group.config.inside_vips);
             let is_local_vip_outside = local_vips.any(|vip| !subnets.contains(*vip));
             let outside =
@@ -125,8 +126,8 @@ impl ReadinessSources {
         })
     }
 
-    /// Measures the readiness signal of the owner hook. A hook that fails after it has moved the
-    /// addresses does not count, because clients are still served.
+    /// Measures the readiness signal of the owner hook. Hook failures are ignored once the
+    /// addresses have moved, because clients are still served.
     fn measure_owner_hook(
         &self,
         group: &GroupState,

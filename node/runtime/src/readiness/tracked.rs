@@ -147,8 +147,8 @@ impl TrackedChecks {
     }
 
     /// Runs a VIP group's tracked checks now, because another balancer has seen a change that may
-    /// also affect this node. A check whose health state is unknown or changing keeps its interval,
-    /// so that `rise` and `fall` take their usual time.
+    /// also affect this node. Skips the checks whose health state is unknown or changing. These
+    /// keep their interval, so that `rise` and `fall` take their usual time.
     pub(super) fn rerun_group_checks_now(&self, group: &GroupState) {
         for result in self.group_results(group).iter().filter(|result| !result.is_uncertain) {
             if let Some(id) = self.find_check_id(group.id, &result.name) {
@@ -202,7 +202,8 @@ mod tests {
 
     use super::*;
 
-    /// A program on port 53 that can be stopped. All other ports always pass.
+    /// A mock DNS server on port 53, which the test can stop. Health checks on all other ports
+    /// always pass.
     struct StoppableFakeDnsServer(AtomicBool);
 
     impl Probe for StoppableFakeDnsServer {

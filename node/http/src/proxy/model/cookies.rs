@@ -13,8 +13,8 @@ use komainu_proto::domain::{Backend, Service};
 pub struct CookieNames<'a> {
     /// The indexes of the services, keyed by cookie name and configured host.
     services_by_host: BTreeMap<(&'a str, String), BTreeSet<usize>>,
-    /// Maps a cookie name and a wildcard host to the indexes of the services that use this cookie
-    /// on a matching host.
+    /// The service indexes, keyed by cookie name and wildcard host. A service is listed if it uses
+    /// the cookie on a host under that wildcard.
     services_by_wildcard: BTreeMap<(&'a str, String), BTreeSet<usize>>,
     /// The backend names of each service.
     backend_names: Vec<BTreeSet<&'a str>>,
@@ -58,7 +58,7 @@ impl<'a> CookieNames<'a> {
     }
 }
 
-/// Returns the patterns other than `host` itself that cover it: its wildcard and `*`.
+/// Returns the broader patterns that match `host`: the wildcard of its parent domain, and `*`.
 fn wildcards_matching_host(host: &str) -> Vec<String> {
     let parent =
         host.split_once('.').filter(|(first, _)| *first != "*").map(|(_, parent)| format!("*.{parent}"));

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{HaproxyConfigModel, Listener, RouteTarget};
 use crate::proxy::sni::covering_wildcard;
 
-/// Returns the names of the services that can receive a request for a host that has `users` or
-/// `auth_url` on any path or port.
+/// Returns the names of the services that can receive requests for a protected host. A host is
+/// protected if it has `users` or `auth_url` on any path or port.
 pub fn services_on_auth_hosts(model: &HaproxyConfigModel) -> BTreeSet<String> {
     let pools = model
         .pools
@@ -30,8 +30,8 @@ pub fn services_on_auth_hosts(model: &HaproxyConfigModel) -> BTreeSet<String> {
     names.into_iter().map(str::to_owned).collect()
 }
 
-/// Returns the services that a request can reach, for each host of a listener. This includes the
-/// services of the wildcard host and the default service, unless the host has a catch-all route.
+/// Returns each host of a listener, with the services that its requests can reach. A host without a
+/// catch-all route also reaches the services of the wildcard host and the default service.
 fn reachable_services_by_host(listener: &Listener) -> Vec<(&str, BTreeSet<&str>)> {
     let mut own: BTreeMap<&str, (BTreeSet<&str>, bool)> = BTreeMap::new();
     for ((host, path), route) in &listener.routes {

@@ -8,7 +8,8 @@ use crate::proxy::runtime_api::{self, RuntimeApiSession};
 
 /// The placeholder server name that `show sess` prints for a session that is still queued.
 const QUEUED_SESSION_SERVER_NAME: &str = "<none>";
-/// The lowest state of a backend connection that has been established (HAProxy's `SC_ST_RDY`).
+/// A backend connection is established if its state number is at least this value (HAProxy's
+/// `SC_ST_RDY`).
 const MIN_ESTABLISHED_CONNECTION_STATE: u8 = 7;
 
 /// A line of `show sess` (HAProxy's management guide, section 9.3).
@@ -113,8 +114,8 @@ impl ProxyStatistics {
         self.close_sessions_in_old_processes(&filter);
     }
 
-    /// Closes the sessions that wait in the queues of `services` in replaced processes. These
-    /// processes accept no changes, and would connect the sessions to a former active backend.
+    /// Closes the queued sessions of `services` in old HAProxy processes. An old process accepts no
+    /// changes, so it would connect these sessions to a formerly active backend.
     pub(in crate::proxy) fn close_stale_queued_sessions(&self, services: &[String]) {
         self.close_sessions_in_old_processes(&SessionFilter::Queued(services.to_vec()));
     }

@@ -15,9 +15,9 @@ use super::MAX_CLIENTS;
 
 /// Maximum number of persistence entries in one response to a peer.
 pub(super) const MAX_ENTRIES_PER_RESPONSE: usize = 8192;
-/// Limits how often a stick table entry is resent to the other balancers, so that a busy client
-/// does not cause one message per connection. An entry is resent when its expiry has advanced by
-/// the persistence timeout divided by this number.
+/// Limits how often a stick table entry is resent to the other balancers. Without a limit, a busy
+/// client would cause one message per connection. An entry is resent once its expiry has advanced
+/// by one step, which is the persistence timeout divided by this number.
 const PEER_UPDATES_PER_PERSISTENCE_TIMEOUT: u32 = 16;
 /// A persistence entry is always synchronised again if its expiry has advanced by more than this.
 const MAX_UNSYNCED_EXPIRY_DRIFT: Duration = Duration::from_secs(10);
@@ -43,7 +43,8 @@ pub(super) enum StickEntryOrigin {
     OtherProcess,
 }
 
-/// A persistence entry that the running HAProxy process lacks or has in an older version.
+/// A persistence entry that must be written to the running HAProxy process. HAProxy's copy is
+/// missing or outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PendingWrite {
     pub(super) client: Ipv6Addr,
@@ -85,8 +86,9 @@ impl Default for PersistenceStore {
 }
 
 impl PersistenceStore {
-    /// Returns the persistence entries that have changed since the sequence number in `query`, for
-    /// another balancer. If they do not fit into one response, returns the oldest changes.
+    /// Responds to another balancer's `query` with the persistence entries that changed after the
+    /// query's sequence number. If the entries do not fit into one response, the oldest changes are
+    /// returned.
     pub fn changes_since(&self, query: &PersistenceQuery) -> PersistenceAnswer {
         let after = if query.session == self.daemon_instance_id { query.sequence } else { 0 };
         let (tables, now) = (self.lock(), Instant::now());
@@ -121,8 +123,8 @@ impl PersistenceStore {
         answer
     }
 
-    /// Merges the persistence entries from a peer's response. Their remaining lifetimes are counted
-    /// from `requested_at`, when the request was sent, so passing an entry back and forth never
+    /// Merges the persistence entries from a peer's response. Their remaining lifetimes count from
+    /// `requested_at`, the time of the request. Passing an entry back and forth therefore never
     /// extends its lifetime.
     pub(super) fn merge_response(&self, answer: &PersistenceAnswer, requested_at: Instant) {
         let at = |ms: u32| requested_at + Duration::from_millis(ms.into());
@@ -143,7 +145,8 @@ impl PersistenceStore {
         }
     }
 
-    /// Sets the services that have persistence, as their IDs and timeouts.
+    /// Sets the services that use persistence. `timeouts` maps each service ID to its persistence
+    /// timeout.
     pub(super) fn set_services(&self, timeouts: &BTreeMap<u32, Duration>) {
         let mut tables = self.lock();
         tables.by_service.retain(|service, _| timeouts.contains_key(service));

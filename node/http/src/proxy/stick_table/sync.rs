@@ -27,8 +27,8 @@ use crate::proxy::statistics::ProxyStatistics;
 
 /// The shortest interval between two reads of a stick table, and between two queries to a peer.
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);
-/// After reading all stick tables, the supervisor pauses for at least the read time multiplied by
-/// this factor. This bounds the CPU time for large tables.
+/// The supervisor pauses after it has read all stick tables. The pause lasts at least this factor
+/// times the duration of the reads. This bounds the CPU time for large tables.
 const PAUSE_AFTER_TABLE_READ_FACTOR: u32 = 10;
 /// The time budget for reading stick tables in one tick of the supervisor.
 const TABLE_READ_BUDGET_PER_TICK: Duration = Duration::from_millis(20);
@@ -38,7 +38,7 @@ const MAX_WRITES_PER_TICK: usize = 4096;
 /// The state of synchronising persistence entries with HAProxy and the other balancers.
 pub struct StickTableSync {
     statistics: Arc<ProxyStatistics>,
-    /// The ID and the timeout of each service with persistence, by name.
+    /// Maps the name of each service with persistence to its ID and persistence timeout.
     services: BTreeMap<String, (u32, Duration)>,
     /// The services whose stick tables have not yet been read in the current round.
     services_left_to_read: Vec<String>,
@@ -165,10 +165,9 @@ impl StickTableSync {
         map
     }
 
-    /// Writes all sticky clients to the client-to-server maps of the HAProxy process at `socket`,
-    /// which is about to be stopped. HAProxy empties its stick tables when it stops, but must still
-    /// route the connections that it has accepted, and the next request on each keep-alive
-    /// connection.
+    /// Writes all sticky clients to HAProxy's client-to-server maps just before the process at
+    /// `socket` is stopped. A stopping process empties its stick tables. It must still route its
+    /// accepted connections, and the next request on each keep-alive connection.
     pub fn write_client_maps_before_stop(&self, socket: &Path, servers: &HaproxyServers) {
         let mut commands = Vec::new();
         for (service, table) in &self.tables {

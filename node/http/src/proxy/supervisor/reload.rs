@@ -26,8 +26,8 @@ use crate::proxy::servers::{HaproxyServers, RuntimeServers};
 use crate::proxy::upgrade_detection::HaproxyBinarySnapshot;
 use crate::proxy::{check, hash_cost};
 
-/// The supervisor thread blocks until a new HAProxy process is ready only if the estimated time for
-/// computing the password hashes is at most this long.
+/// The longest estimated password hashing time that allows a blocking start. Up to this limit, the
+/// supervisor thread waits until the new HAProxy process is ready.
 const MAX_BLOCKING_PASSWORD_HASH_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) struct StartingProxy {
     servers: Arc<HaproxyServers>,
     bind_addresses: Vec<SocketAddr>,
     challenge_responses: ChallengeResponses,
-    /// Services whose custom lines are invalid.
+    /// The services whose custom HAProxy configuration lines are invalid.
     invalid_services: BTreeSet<String>,
 }
 
@@ -209,8 +209,8 @@ impl SupervisorThread {
         self.clear_error();
     }
 
-    /// Excludes the certificates that HAProxy rejects from later starts. Returns whether there were
-    /// any.
+    /// Finds the certificates that HAProxy rejects, and omits them from future HAProxy processes.
+    /// Returns whether it found any.
     fn exclude_rejected_certificates(&mut self, files: &ProxyFiles) -> bool {
         let found = check::rejected_certificates(files).unwrap_or_default();
         for (certificate, reason) in &found {
@@ -226,7 +226,8 @@ impl SupervisorThread {
     }
 }
 
-/// Returns the services with a custom line that an earlier release accepted and this one rejects.
+/// Returns the services that have an invalid custom HAProxy configuration line. An earlier Komainu
+/// release may have accepted such a line.
 fn services_with_invalid_lines(model: &HaproxyConfigModel) -> BTreeSet<String> {
     let mut invalid = BTreeSet::new();
     for pool in &model.pools {
@@ -242,8 +243,9 @@ fn services_with_invalid_lines(model: &HaproxyConfigModel) -> BTreeSet<String> {
     invalid
 }
 
-/// Adds the services whose custom lines HAProxy rejects to `invalid`, and returns whether there
-/// were any. Such lines can be stored if they were applied through a node without HAProxy.
+/// Adds a service to `invalid` if HAProxy rejects one of its custom configuration lines. Returns
+/// whether any service was added. The cluster can store such a line when a node without HAProxy
+/// applies the configuration.
 fn exclude_services_with_rejected_lines(model: &HaproxyConfigModel, invalid: &mut BTreeSet<String>) -> bool {
     let pools: Vec<_> = model.pools.iter().filter(|pool| !invalid.contains(&pool.name)).collect();
     let lines: Vec<&[String]> = pools.iter().map(|pool| pool.proxy_settings.haproxy.as_slice()).collect();

@@ -1,5 +1,5 @@
-//! Decides when the sessions of dead, disabled, removed and formerly active backends are closed.
-//! Their clients would otherwise wait in vain, and their transactions would stay open.
+//! Decides when to close the sessions of dead, disabled, removed and formerly active backends.
+//! Otherwise clients would wait in vain, and transactions would stay open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,8 +10,9 @@ use komainu_proto::domain::{AdminState, DeadBackend, Health, Mode, Scheduler};
 use crate::proxy::config::CONNECT_TIMEOUT_MS;
 use crate::proxy::statistics::{ProxyStatistics, ServiceAndBackendName};
 
-/// HAProxy's connect timeout. After this time, pending connections to a dead backend have been
-/// retried on another backend, so closing the dead backend's sessions does not affect them.
+/// HAProxy's connect timeout. Within this time, HAProxy retries a dead backend's pending
+/// connections on another backend. Closing the dead backend's sessions afterwards does not affect
+/// those connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(CONNECT_TIMEOUT_MS as u64);
 /// Interval between searches for sessions that old HAProxy processes have opened to unusable
 /// backends.
@@ -20,8 +21,8 @@ const STALE_SESSION_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The backends whose sessions must be closed.
 #[derive(Debug, Default)]
 pub(super) struct SessionCloser {
-    /// For each backend, the time at which all its sessions are closed, unless it becomes usable
-    /// again first.
+    /// The time at which each backend's sessions will be closed. The entry is removed if the
+    /// backend becomes usable again.
     scheduled_closes: BTreeMap<ServiceAndBackendName, Instant>,
     /// The backends whose established sessions must be closed immediately.
     backends_to_disconnect_now: Vec<ServiceAndBackendName>,
@@ -31,8 +32,8 @@ pub(super) struct SessionCloser {
 }
 
 impl SessionCloser {
-    /// Schedules closing the sessions of the backends that were usable in `before` and are not
-    /// usable in `state`.
+    /// Finds the backends that were usable in `before` but are unusable in `state`. Schedules their
+    /// sessions to be closed.
     pub(super) fn schedule_session_closes<'a>(
         &mut self,
         before: impl Iterator<Item = &'a ServiceState>,
@@ -99,9 +100,9 @@ impl SessionCloser {
     }
 }
 
-/// Closes the sessions that old HAProxy processes have opened to unusable backends. Such a process
-/// cannot disable a server, so it still connects its queued clients, and those with a slow TLS
-/// handshake, to any backend that it knew.
+/// Closes the sessions that old HAProxy processes have opened to unusable backends. An old process
+/// cannot disable a server, so it may still open such sessions. This affects queued clients and
+/// clients with a slow TLS handshake.
 fn close_sessions_to_unusable_backends(processes: &ProxyStatistics, state: &State) {
     let is_swept =
         |s: &ServiceState| closes_sessions_immediately(s) && s.config.dead_backend != DeadBackend::Keep;
@@ -114,8 +115,9 @@ fn close_sessions_to_unusable_backends(processes: &ProxyStatistics, state: &Stat
     }
 }
 
-/// Returns whether a service closes established sessions as soon as their backend is down or has a
-/// new address. Other HTTP services give requests in progress some time to finish.
+/// Returns whether a service closes established sessions immediately when their backend goes down
+/// or changes its address. This applies to mode `tcp`, and to mode `http` with `active_backup`.
+/// Other HTTP services give requests in progress some time to finish.
 fn closes_sessions_immediately(service: &ServiceState) -> bool {
     match service.config.mode {
         Mode::Tcp => true,

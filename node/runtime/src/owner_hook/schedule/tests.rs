@@ -122,8 +122,8 @@ struct HookRun {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Regardless of which node called the API last, the address reaches the owner within the cloud
-    /// provider's delay and one more interval.
+    /// The address always reaches the owner, regardless of which node called the API last. This
+    /// takes at most the cloud provider's delay plus one hook interval.
     #[test]
     fn address_eventually_reaches_the_owner(
         events in proptest::collection::vec(
