@@ -1,5 +1,5 @@
-//! Captures frames on all ports of a segment's switch. Each frame is captured once, on ingress,
-//! together with the host that sent it.
+//! Captures frames on all ports of a segment's switch. Each frame is captured once, on ingress. The
+//! capture also records which host sent the frame.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,14 +37,15 @@ pub struct CapturedFrame<'a> {
 pub struct Tap {
     socket: OwnedFd,
     hosts_by_port: BTreeMap<i32, String>,
-    // Simultaneous readings of the monotonic clock and the wall clock, used to convert the kernel's
-    // wall-clock frame timestamps to `Instant`s. If the wall clock is stepped during a test, the
-    // converted times are wrong, but frames are still read in order.
+    // Simultaneous readings of the monotonic clock and the wall clock. The capture uses this pair
+    // to convert the kernel's wall-clock timestamps to `Instant`s. A step of the wall clock makes
+    // the converted times wrong, but does not reorder the frames.
     monotonic_and_wall_clock_pair: (Instant, SystemTime),
     buffer: Vec<u8>,
 }
 
-/// Timeout of one [`Tap::next_frame`] call, so that the caller can check whether it should stop.
+/// The timeout of one [`Tap::next_frame`] call. It lets the caller check regularly for a stop
+/// request.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Size of the socket buffer that holds frames while the capturing thread waits for a CPU.
 const RECEIVE_BUFFER_BYTES: libc::c_int = 8 * 1024 * 1024;
@@ -138,8 +139,8 @@ fn open_socket(frame_filter: TapFilter) -> io::Result<OwnedFd> {
     let wait = libc::timeval { tv_sec: 0, tv_usec: RECEIVE_TIMEOUT.as_micros() as i64 };
     set_socket_option(&socket, libc::SO_RCVTIMEO, &wait)?;
     if frame_filter == TapFilter::ArpAndIcmpv6 {
-        // A classic BPF filter (kernel networking/filter) that accepts the first 256 bytes of ARP
-        // frames and of IPv6 frames whose next header is ICMPv6.
+        // A classic BPF filter (kernel networking/filter) that accepts ARP frames and ICMPv6 frames
+        // without IPv6 extension headers. It keeps the first 256 bytes of each frame.
         let op = |code: u32, jt: u8, jf: u8, k: u32| libc::sock_filter { code: code as u16, jt, jf, k };
         let (load_half, load_byte) = (0x28, 0x30);
         let (jump_equal, accept_bytes) = (0x15, 0x06);

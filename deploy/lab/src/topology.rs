@@ -26,8 +26,8 @@ pub struct HostSpec {
     pub links: Vec<LinkSpec>,
     /// Routes in addition to the connected routes.
     pub routes: Vec<RouteSpec>,
-    /// Addresses on the loopback interface, for which the host does not answer ARP or neighbour
-    /// discovery. A direct server return backend has the VIP here.
+    /// Addresses on the loopback interface. The host does not answer ARP or neighbour discovery for
+    /// these addresses. A backend that uses direct server return has the VIP here.
     pub loopback_addresses: Vec<IpAddr>,
 }
 
@@ -64,7 +64,7 @@ impl RouteSpec {
     }
 }
 
-/// The network segment that has the VIPs and their clients.
+/// The name of the service network, which connects the clients to the VIPs.
 pub const SERVICE_SEGMENT: &str = "service";
 /// The network segment that carries the cluster traffic between the nodes.
 pub const CLUSTER_SEGMENT: &str = "cluster";
@@ -97,8 +97,8 @@ pub mod addr {
         [ipv4_from_octets(192, 0, 2, host), ipv6_from_prefix_and_host([0x2001, 0xdb8, 0, 0], host as u16)]
     }
 
-    /// Returns the addresses of a host number on the cluster segment: `198.51.100.host` and
-    /// `2001:db8:0:c::host`.
+    /// Returns `198.51.100.host` and `2001:db8:0:c::host`, the addresses of a host on the cluster
+    /// network.
     pub const fn cluster_segment_addresses(host: u8) -> [IpAddr; 2] {
         [
             ipv4_from_octets(198, 51, 100, host),
@@ -106,29 +106,29 @@ pub mod addr {
         ]
     }
 
-    /// Returns the addresses of a host number on the inside segment: `10.20.0.host` and
-    /// `fd00:20::host`.
+    /// Returns `10.20.0.host` and `fd00:20::host`, the addresses of a host on the inside network.
     pub const fn inside_segment_addresses(host: u8) -> [IpAddr; 2] {
         [ipv4_from_octets(10, 20, 0, host), ipv6_from_prefix_and_host([0xfd00, 0x20, 0, 0], host as u16)]
     }
 
-    /// Returns the addresses of a host number behind the router: `203.0.113.host` and
-    /// `2001:db8:0:f::host`.
+    /// Returns `203.0.113.host` and `2001:db8:0:f::host`, the addresses of a host behind the
+    /// router.
     pub const fn remote_segment_addresses(host: u8) -> [IpAddr; 2] {
         [ipv4_from_octets(203, 0, 113, host), ipv6_from_prefix_and_host([0x2001, 0xdb8, 0, 0xf], host as u16)]
     }
 
     /// The host part of the router's IP addresses. It is the same on all of the router's networks.
     pub const ROUTER_HOST_NUMBER: u8 = 1;
-    /// Host number of the VIP monitor.
+    /// The host part of the VIP monitor's IP addresses.
     pub const VIP_MONITOR_HOST_NUMBER: u8 = 9;
-    /// Host number of the client.
+    /// The host part of the client's IP addresses.
     pub const CLIENT_HOST_NUMBER: u8 = 10;
-    /// Host number of the first backend. Further backends are numbered consecutively.
+    /// The host part of the first backend's IP addresses. Further backends are numbered
+    /// consecutively.
     pub const FIRST_BACKEND_HOST_NUMBER: u8 = 11;
-    /// Host number of the first VIP. Further VIPs may use the following numbers.
+    /// The host part of the first VIP. Further VIPs may use the following numbers.
     pub const FIRST_VIP_HOST_NUMBER: u8 = 100;
-    /// Host number of the first SNAT address.
+    /// The host part of the first SNAT address.
     pub const FIRST_SNAT_HOST_NUMBER: u8 = 150;
 
     /// Returns the host part of the IP addresses of node `id`. It is the same on the service,

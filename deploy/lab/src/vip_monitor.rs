@@ -26,14 +26,13 @@ const PROBER_HOST: &str = "watch";
 const MAX_RECORDED_VIP_CLAIMS: usize = 2_000_000;
 /// Polling interval of [`VipMonitor::wait_for_probes`].
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum time by which VIP claims may be captured out of order, because all switch ports share
-/// one receive queue.
+/// The maximum delay of an ARP or NDP frame that is captured out of order. Reordering is possible
+/// because all switch ports share one receive queue.
 const MAX_CAPTURE_REORDER_DELAY: Duration = Duration::from_millis(20);
-/// The time window for detecting split brain. If hosts answer for a VIP in the order A, B, A within
-/// this window, A and B count as simultaneous owners. A real failback is exempt, and is recognised
-/// because A also announces the VIP. During a split brain, A may announce the VIP to defend it, but
-/// only once per second. B's next reply without an announcement therefore still reveals the split
-/// brain.
+/// The time window for detecting split brain. Hosts A and B count as simultaneous owners if they
+/// answer for a VIP in the order A, B, A within this window. If A also announces the VIP, the
+/// sequence counts as a failback instead. During a real split brain, A announces the VIP at most
+/// once per second, so B's next plain reply still reveals the conflict.
 const SPLIT_BRAIN_FLAP_WINDOW: Duration = Duration::from_millis(60);
 /// Maximum delay between a new owner's first reply and its announcement of the VIP. The data path
 /// may reply before the announcement has been sent.
@@ -50,7 +49,7 @@ pub enum ClaimKind {
     GarpReply,
     /// Unsolicited neighbour advertisement.
     UnsolicitedNa,
-    /// ARP request for another address with the VIP as its sender.
+    /// An ARP request that asks for another address and has the VIP as its sender address.
     ArpRequestFromVip,
 }
 
@@ -92,8 +91,9 @@ pub struct VipMonitor {
 }
 
 impl VipMonitor {
-    /// Starts recording claims to `vips` on the service segment. The host `watch` probes each VIP
-    /// at the interval `every`, or not at all if `every` is zero.
+    /// Starts recording the ARP and NDP frames that claim `vips` on the service segment. `every` is
+    /// the interval at which the host `watch` probes each VIP. An interval of zero disables
+    /// probing.
     ///
     /// # Errors
     /// Fails if a raw socket cannot be opened.
@@ -265,8 +265,8 @@ impl VipClaimLog {
         );
     }
 
-    /// Formats the recorded ARP and NDP frames that claimed a VIP between `at - reach` and `at +
-    /// reach`, one per line.
+    /// Formats the recorded ARP and NDP claims as text, one frame per line. The output covers the
+    /// period from `at - reach` to `at + reach`.
     pub fn format_vip_claims_around(&self, at: Instant, reach: Duration) -> String {
         let near = |c: &&VipClaim| c.received_at + reach >= at && c.received_at <= at + reach;
         self.claims
@@ -513,9 +513,9 @@ mod tests {
         assert_eq!(sample_claim_log(&[(0, "a"), (5, "b"), (205, "b"), (300, "a")]).total_split_brain_ms(), 0);
     }
 
-    /// Regression test: an owner died tens of milliseconds after taking over the VIP, and the
-    /// previous owner took the VIP back at once on the death notice. This quick failback was
-    /// wrongly reported as 50 ms of split brain.
+    /// Regression test: a quick failback was wrongly reported as 50 ms of split brain. The new
+    /// owner had died tens of milliseconds after the takeover. The previous owner was notified and
+    /// took the VIP back at once.
     #[test]
     fn announced_quick_failback_is_not_split_brain() {
         let claims: Vec<(u64, &str)> = [(0, "a"), (4, "a")]
@@ -532,13 +532,13 @@ mod tests {
             .unwrap();
         quick.claims[back].kind = ClaimKind::GarpRequest;
         assert_eq!(quick.total_split_brain_ms(), 0);
-        // A VIP's return to a host counts as a failback only if that host announces the VIP
-        // promptly. With a late announcement, it counts as split brain.
+        // A host that takes a VIP back must announce the VIP promptly. Otherwise the failback
+        // counts as split brain.
         let mut late = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (36, "a")]);
         late.claims[3].kind = ClaimKind::GarpReply;
         assert_eq!(late.total_split_brain_ms(), 6);
-        // Split brain is still detected if the other host keeps replying after the announcement,
-        // without announcing the VIP itself.
+        // One host announces the VIP, and the other host keeps sending plain replies. This still
+        // counts as split brain.
         let mut torn = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (14, "b"), (18, "a")]);
         torn.claims[2].kind = ClaimKind::GarpRequest;
         assert_eq!(torn.total_split_brain_ms(), 4 + 4);
@@ -549,7 +549,7 @@ mod tests {
         let both =
             sample_claim_log(&[(0, "a"), (5, "a"), (6, "b"), (10, "a"), (11, "b"), (15, "a"), (16, "b")]);
         assert_eq!(both.split_brain_periods().len(), 4);
-        // The split brain periods must add up to the time from the first to the last ARP reply of
+        // The total split brain time must equal the time between the first and last ARP replies of
         // host `b`.
         assert_eq!(both.total_split_brain_ms(), 4 + 1 + 4 + 1);
     }

@@ -1,4 +1,5 @@
-//! A lab's working directory. It is removed with the lab or, after a crash, by the next lab.
+//! A lab's working directory. It is removed when the lab ends. After a crash, the next lab removes
+//! it.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;

@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time limit for another node to return its warnings.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs the alerting loop, which never returns. One node sends the alerts for the whole cluster,
-/// and the loop sends them only while this node has that role.
+/// Runs the alerting loop and never returns. One node sends the alerts for the whole cluster. On
+/// the other nodes, the loop sends nothing.
 pub async fn run_alert_sender(context: Context) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -53,8 +53,8 @@ pub async fn run_alert_sender(context: Context) {
             Message::new(&report, Some(&health), &view.node.name, &member_names(&view), unix_time_ms());
         deliver_to_all_receivers(&context.alert_context(), &alerts.receivers, &Arc::new(message)).await;
         reporter.mark_sent(&report, Instant::now());
-        // Without a Raft leader, the cluster cannot record these alerts as sent, and the next
-        // sending node repeats them. A duplicate is better than a missed alert.
+        // Without a Raft leader, the cluster cannot record these alerts as sent. The next node that
+        // takes over alerting then repeats them. A duplicate is better than a missed alert.
         let _ = context
             .cluster
             .propose(Change::AlertReported { reported: report.reported_alerts }, AUTOMATIC_CHANGE_AUTHOR)
@@ -72,8 +72,8 @@ fn is_alert_sender(view: &ClusterView) -> bool {
     sender == Some(view.node.id)
 }
 
-/// Collects the warnings of all nodes. `last_warnings` caches each node's latest response, which is used
-/// while that node does not respond.
+/// Collects the warnings of all nodes. `last_warnings` caches each node's latest response. If a
+/// node does not respond, its cached warnings are used.
 async fn active_warnings(
     context: &Context,
     view: &ClusterView,
@@ -112,7 +112,8 @@ async fn active_warnings(
         warning.nodes = nodes.iter().cloned().collect();
         maintenance.lower_warning_severity(warning);
     }
-    // A warning that every node reports is about the cluster, so it names no nodes.
+    // If every node reports a warning, it applies to the whole cluster. Clear its list of reporting
+    // nodes.
     let every_node = last_warnings.len().max(2);
     all.values_mut()
         .filter(|active_warning| active_warning.reporting_nodes.len() >= every_node)

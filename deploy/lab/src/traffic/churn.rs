@@ -16,8 +16,8 @@ use crate::host::Host;
 
 /// Maximum number of failures whose reason is recorded. Further failures are only counted.
 const MAX_FAILURES_KEPT: usize = 8;
-/// Maximum number of concurrent connection attempts. It covers a long outage at the usual rate and
-/// limits the number of file descriptors.
+/// Maximum number of concurrent connection attempts. The limit bounds the number of file
+/// descriptors. It is high enough for a long outage at the usual connection rate.
 const MAX_PENDING_CONNECTS: usize = 2000;
 
 /// A connection that takes longer than this to establish is assumed to have retransmitted its SYN.

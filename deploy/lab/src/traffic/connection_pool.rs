@@ -21,8 +21,8 @@ const MAX_CONCURRENT_CONNECTS: usize = 32;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polling interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A liveness check staggers its probes over this fraction of the ping interval, so that the
-/// connections do not all send at once.
+/// The time over which a liveness check staggers its probes, as a fraction of the ping interval.
+/// Staggering keeps the connections from all sending at once.
 const LIVENESS_PROBE_SPREAD_FRACTION: f64 = 0.15;
 /// Maximum number of distinct failure reasons that are recorded. Further failures are only counted.
 const MAX_FAILURE_REASONS: usize = 4;
@@ -34,8 +34,8 @@ enum ConnectionState {
     Closed,
     /// A connection attempt is in progress.
     Opening,
-    /// The connection is established. `id` identifies the connection. Liveness checks are numbered,
-    /// and `last_passed_check` is the latest one that the connection passed.
+    /// The connection is established, and `id` identifies it. `last_passed_check` is the sequence
+    /// number of the last liveness check that the connection passed.
     Alive { id: u64, last_passed_check: u64 },
     /// The connection failed with this error before the client closed it.
     Broken(String),
@@ -66,8 +66,9 @@ pub struct ConnectionPool {
 }
 
 impl ConnectionPool {
-    /// Creates a pool of `size` connections from `host` to `target`, which [`ConnectionPool::open_missing_connections`] opens.
-    /// Each open connection exchanges one byte every `interval`.
+    /// Creates a pool of `size` connections from `host` to `target`. Call
+    /// [`ConnectionPool::open_missing_connections`] to open them. Each open connection exchanges
+    /// one byte every `interval`.
     ///
     /// # Errors
     /// Fails if the Tokio runtime cannot be created.
@@ -149,7 +150,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Closes every second connection, so that [`ConnectionPool::open_missing_connections`] replaces it.
+    /// Closes every second connection. [`ConnectionPool::open_missing_connections`] then replaces
+    /// the closed connections.
     pub fn close_every_second_connection(&self) {
         for state in self.lock().iter_mut().step_by(2) {
             *state = ConnectionState::Closed;

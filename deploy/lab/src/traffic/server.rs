@@ -31,8 +31,8 @@ use crate::host::Host;
 const MAX_REQUEST_HEAD_LEN: usize = 8 * 1024;
 /// Maximum delay for `/after/N`.
 const MAX_RESPONSE_DELAY: Duration = Duration::from_secs(60);
-/// The number of bytes of the client's datagram that a UDP echo reply starts with. The server's
-/// name follows those bytes.
+/// The number of bytes that the UDP echo server copies from the request to its reply. The server
+/// appends its name to those bytes.
 pub(crate) const ECHOED_CLIENT_DATA_LEN: usize = 8;
 /// Longest datagram that is echoed.
 pub(crate) const MAX_DATAGRAM_LEN: usize = 8000;
@@ -206,9 +206,9 @@ async fn bind_listeners(listens: &[ListenSpec], shared: &Arc<ServerState>) -> Re
     Ok(())
 }
 
-/// Binds an address, and retries while the address is still in use after the server was killed. A
-/// newly forked child of this process holds copies of all sockets until it calls exec, which keeps
-/// their addresses in use.
+/// Binds an address, and retries while the address is in use. A newly forked child process holds
+/// copies of all sockets until it calls exec. The addresses of a killed server can therefore stay
+/// in use briefly.
 async fn bind_with_retry<S, F: Future<Output = io::Result<S>>>(bind: impl Fn() -> F) -> io::Result<S> {
     for _ in 0..200 {
         match bind().await {

@@ -17,8 +17,8 @@ const MAX_SENT_DATAGRAMS: usize = 4_000_000;
 /// A datagram counts as lost if its reply does not arrive within this time.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The assumed round-trip time on a busy machine. A failure can also affect datagrams that were
-/// sent up to this long before it, because they may still be in flight.
+/// The assumed round-trip time on a busy machine. A datagram may stay in flight for this long, so a
+/// failure can also affect datagrams that were sent earlier.
 const MAX_ROUND_TRIP_TIME: Duration = Duration::from_millis(50);
 
 /// Parameters of a UDP stream.
@@ -228,8 +228,8 @@ fn receive_replies(socket: &UdpSocket, state: &Mutex<StreamState>, stop: &Atomic
 pub struct LossGap {
     /// Send time of the last answered datagram before the gap.
     pub started_at: Instant,
-    /// The length of the period of packet loss, from `started_at` until the client sent the next
-    /// datagram that got a reply.
+    /// The duration of the packet loss. It runs from `started_at` to the send time of the next
+    /// answered datagram.
     pub duration: Duration,
     /// Number of datagrams lost in the gap.
     pub lost: u64,

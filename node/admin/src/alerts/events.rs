@@ -1,5 +1,5 @@
-//! Selects and describes the events that raise an alert: moves of a group, and health changes of
-//! backends and proxies. The events of planned maintenance raise none.
+//! Selects and describes the events that raise an alert. These events are owner changes of VIP
+//! groups and health changes of backends and proxies. Planned maintenance raises no alert.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use komainu_view::render::time::format_duration;
 use super::report::{Alert, AlertKind};
 use crate::record::line;
 
-/// The nodes and backends whose events raise no alert, according to the cluster state. Nodes are
-/// identified by name, and backends as `service/backend`.
+/// A filter that suppresses alerts for certain nodes and backends. It is derived from the cluster
+/// state. It identifies nodes by name and backends as `service/backend`.
 #[derive(Debug, Default)]
 pub(crate) struct AlertEventFilter {
     /// The drained nodes, and the draining or disabled backends.
@@ -55,8 +55,8 @@ impl AlertEventFilter {
 }
 
 /// Returns one alert for each VIP group, backend and proxy that has changed since the Raft log
-/// index `reported`. The alert describes the latest change. `events` must also include the earlier
-/// events, from which the previous state is reconstructed.
+/// index `reported`. Each alert describes the latest change. `events` must also include earlier
+/// events, because the function replays them to find the previous state.
 pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &AlertEventFilter) -> Vec<Alert> {
     let mut replay = EventReplay::initial_replay_state(events, scope);
     let mut changes: BTreeMap<(AlertKind, &str), Vec<(&Event, String)>> = BTreeMap::new();
@@ -90,12 +90,12 @@ fn summarise_changes(kind: AlertKind, changes: &[(&Event, String)]) -> Option<Al
     Some(Alert::from_event(kind, latest, text))
 }
 
-/// Returns the node or the `service/backend` that the subject of an event is about.
+/// Extracts the node name or the `service/backend` name from an event's subject.
 fn node_or_backend_name(subject: &str) -> &str {
     subject.strip_prefix(PROXY_SUBJECT_PREFIX).or_else(|| subject.split(' ').next()).unwrap_or(subject)
 }
 
-/// Returns whether the event's node or backend was in maintenance before and after the event.
+/// Returns the maintenance state of a node or backend as (before the event, after the event).
 /// Returns `None` unless the event drains, disables or enables a node or backend.
 fn maintenance_state_transition(event: &Event) -> Option<(bool, bool)> {
     match event.data {
@@ -114,9 +114,9 @@ fn maintenance_state_transition(event: &Event) -> Option<(bool, bool)> {
 struct EventReplay<'e> {
     owner_by_group: BTreeMap<&'e str, &'e str>,
     names_in_maintenance: BTreeSet<&'e str>,
-    /// The backends and proxies that went down during maintenance and are still down, keyed by
-    /// event subject. Each value has the failure event and, if the maintenance has ended, the Raft
-    /// log index at which it ended.
+    /// The backends and proxies that failed during maintenance and are still down. The key is the
+    /// event subject. The value holds the failure event and the Raft log index of the end of
+    /// maintenance (`None` while maintenance continues).
     failures_in_maintenance: BTreeMap<&'e str, (&'e Event, Option<u64>)>,
 }
 
@@ -170,8 +170,8 @@ impl<'e> EventReplay<'e> {
                 }
                 is_planned
             }
-            // If a backend or proxy was still down when its maintenance ended, an alert may have
-            // been sent. Its recovery must then raise an alert too.
+            // A backend or proxy that stays down after maintenance may already have raised an
+            // alert. In that case, the recovery must raise an alert too.
             EventData::BackendUp { .. } | EventData::ProxyUp {} => self
                 .failures_in_maintenance
                 .remove(subject)

@@ -71,8 +71,8 @@ impl Format {
     }
 }
 
-/// Returns an adaptive card together with the fields of the JSON format, which a custom workflow
-/// can read.
+/// Returns a Microsoft Teams payload with an Adaptive Card. The payload also has the fields of the
+/// generic JSON format, so that a custom workflow can read them.
 fn adaptive_card(message: &Message) -> Value {
     let shown = message.truncated_text(MAX_CHAT_CHARS);
     let line = |line: &str| json!({ "type": "TextBlock", "text": line, "wrap": true });

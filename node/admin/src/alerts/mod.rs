@@ -41,15 +41,15 @@ pub const THREAD_NAME: &str = "alerts";
 /// The delays between delivery attempts. If the last attempt fails, the message is dropped and
 /// `komainu status` shows a warning.
 const RETRY_DELAYS: &[Duration] = &[Duration::from_secs(3), Duration::from_secs(10)];
-/// How long to wait for delivery before an alert message is recorded as sent. If this node fails
-/// before then, the next node that sends alerts repeats the message.
+/// How long this node waits for delivery before it records an alert message as sent. If this node
+/// fails during the wait, another node sends the message again.
 const DELIVERY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a message waits for earlier messages to the same receiver. This is longer than three
 /// delivery attempts to an unresponsive receiver.
 const SEND_QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The FIFO queues in which sending threads wait for their turn. Each entry is a waiting thread's
+/// The FIFO queues of the threads that are waiting to send a message. Each entry is a thread's
 /// ticket number. Each alert receiver has one queue for alerts and one for test messages.
 type SendQueues = BTreeMap<String, VecDeque<u64>>;
 static SEND_QUEUES: LazyLock<(Mutex<SendQueues>, Condvar)> = LazyLock::new(Default::default);
@@ -159,7 +159,7 @@ fn deliver_with_retries(
     result
 }
 
-/// A thread's place in the queue of messages to one alert receiver. Dropping it lets the next
+/// A thread's place in the send queue of one alert receiver. Dropping this guard lets the next
 /// thread send, even during a panic.
 struct SendQueuePosition(String, u64);
 
@@ -196,8 +196,8 @@ impl Drop for SendQueuePosition {
     }
 }
 
-/// Replicates a change in a receiver's delivery error, so that `komainu status` shows it on every
-/// node.
+/// Replicates a receiver's delivery error if the error has changed. `komainu status` then shows the
+/// error on every node.
 async fn replicate_delivery_error(context: &AlertContext, receiver: &Receiver, trouble: String) {
     if receiver.trouble != trouble {
         let change = Change::AlertTrouble { receiver: receiver.name.clone(), trouble };
@@ -220,8 +220,8 @@ pub async fn send_test_alert(context: &AlertContext, receiver: &Receiver, who: &
 mod tests {
     use super::*;
 
-    /// Regression test: alerts that were raised while a receiver was unresponsive never reached it,
-    /// even after it recovered.
+    /// Regression test: alerts were lost while a receiver was unresponsive. They were not delivered
+    /// even after the receiver recovered.
     #[test]
     fn messages_to_one_receiver_wait_for_each_other_and_go_in_order() {
         let take = |limit| SendQueuePosition::wait_for_turn("a".to_owned(), limit);

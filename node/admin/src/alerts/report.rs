@@ -68,9 +68,9 @@ pub(crate) struct Alert {
     /// The code of the warning or event.
     pub(crate) code: String,
     pub(crate) severity: String,
-    /// The item that the warning or event is about. Together with `code`, it identifies the alert.
-    /// The field `subject` cannot serve this purpose, because for a warning it holds the names of
-    /// the reporting nodes, as in earlier releases.
+    /// The item that the warning or event is about. This field and `code` together identify the
+    /// alert. The field `subject` is unsuitable as an identifier: for warnings it lists the
+    /// reporting nodes, as in earlier releases.
     #[serde(rename = "about")]
     pub(crate) source_subject: String,
     /// The values that appear in the alert's text, as a JSON object keyed by name.
@@ -124,7 +124,8 @@ impl Alert {
         }
     }
 
-    /// Returns the alerts for the start and the end of an outage that is already over.
+    /// Returns two alerts for an outage that is already over: one for its start and one for its
+    /// end.
     fn past_outage(outage: &UnreportedOutage) -> [Alert; 2] {
         let warning = &outage.active_warning.warning;
         let seconds = outage.last_seen.duration_since(outage.started_at).as_secs().max(1);
@@ -158,8 +159,8 @@ fn details_json(details: Vec<Detail>) -> serde_json::Value {
 /// The identity of an alert: its code and its subject.
 type AlertKey = (String, String);
 
-/// The alerts for one notification message. It includes the updated record of sent alerts, which is
-/// replicated after the message is sent.
+/// The alerts for one notification message, and the updated record of sent alerts. The node
+/// replicates that record after it sends the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AlertBatch {
     pub(crate) alerts: Vec<Alert>,

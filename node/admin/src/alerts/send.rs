@@ -25,7 +25,7 @@ use super::receiver_settings::{Destination, Encryption, ReceiverSettings};
 /// The time limit for connecting to a mail server, and for each read and write.
 const SMTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for a webhook request, from the DNS lookup to the response headers. It is shorter
-/// than the time that `komainu alert test` waits.
+/// than the timeout of `komainu alert test`.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum length of an error message, in characters.
 const MAX_ERROR_CHARS: usize = 160;
@@ -163,8 +163,8 @@ fn fully_qualified_host_name() -> Option<ClientId> {
     (is_valid_name && name.contains('.') && !name.starts_with("localhost.")).then_some(ClientId::Domain(name))
 }
 
-/// Returns this machine's source address towards the mail server, for EHLO on a machine without a
-/// fully qualified name.
+/// Returns the local IP address that this machine uses to reach the mail server. EHLO uses this
+/// address if the machine has no fully qualified name.
 fn source_address(host: &str, port: u16) -> Option<ClientId> {
     let to = (host, port).to_socket_addrs().ok()?.next()?;
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

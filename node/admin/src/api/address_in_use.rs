@@ -1,5 +1,5 @@
-//! Checks whether the addresses that a configuration adds are in use by another host or are
-//! unusable on the local networks.
+//! Checks the new addresses in a configuration. It detects addresses that another host already
+//! uses, and addresses that cannot work on the local networks.
 
 use std::net::IpAddr;
 use std::time::Duration;

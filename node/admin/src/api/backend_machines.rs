@@ -1,5 +1,5 @@
-//! Groups backends by the machine that they run on. Several services may use one machine, which can
-//! be stopped only when none of them needs it.
+//! Groups backends by the machine that they run on. Several services may share one machine. The
+//! machine can be stopped only when no service needs it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -46,8 +46,8 @@ pub fn backend_has_address(backend: &BackendStatus, address: IpAddr) -> bool {
     further.chain([&backend.address]).any(|at| at.parse() == Ok(address))
 }
 
-/// Returns the backends that still need the machine with this address, because they accept new
-/// connections or have open ones.
+/// Returns the backends that still need the machine at `address`. A backend needs its machine while
+/// it accepts new connections or has open connections.
 pub fn backends_using_machine(status: &StatusResponse, address: IpAddr) -> Vec<String> {
     let has_address =
         |b: &MachineBackend| b.backend.as_ref().is_some_and(|b| backend_has_address(b, address));
@@ -74,8 +74,8 @@ fn canonical_address(canonical: &BTreeMap<IpAddr, IpAddr>, mut at: IpAddr) -> Ip
 
 /// Returns all machines, sorted by address, each with its backends in all services.
 pub fn group_by_machine(status: &StatusResponse) -> Vec<Machine> {
-    // A machine with several addresses is identified by the lowest one, even in services that use
-    // only another of its addresses.
+    // Identify each machine by its lowest address. This applies even if a service uses only a
+    // different address of the machine.
     let mut canonical: BTreeMap<IpAddr, IpAddr> = BTreeMap::new();
     for backend in status.services.iter().flat_map(|service| &service.backends) {
         let all = backend.addresses.iter().filter_map(|at| at.address.parse().ok());

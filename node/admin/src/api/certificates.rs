@@ -101,9 +101,9 @@ pub fn certificate_summaries(state: &State) -> Vec<Certificate> {
     shown.collect()
 }
 
-/// Returns all certificates with their key types and the services that use them, and the hosts that
-/// have no certificate. This decrypts every certificate, so do not call it on an async worker
-/// thread.
+/// Lists all certificates, each with its key type and the services that use it. The response also
+/// lists the hosts without a certificate. This function decrypts every certificate, so do not call
+/// it on an async worker thread.
 pub fn list(state: &State, secret: Option<&ClusterKey>) -> CertificateListResponse {
     let key = |stored: &state::Certificate| {
         certificate::describe_key_type(&certificate::decrypt_certificate(secret?, stored)?)

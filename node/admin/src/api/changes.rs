@@ -71,8 +71,7 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
     }
     context.wait_until_applied(outcome.index).await;
     let state = context.replicated_state();
-    // Check for services without a usable backend only if this node's copy of the state already
-    // includes the change.
+    // Skip the check for unavailable services if this node has not applied the change yet.
     if let Some(affected) = affected.filter(|_| state.index >= outcome.index) {
         outcome
             .warnings
@@ -312,7 +311,7 @@ fn node_addresses(context: &Context) -> Vec<(IpAddr, String)> {
     own.chain(listens).filter(|(address, _)| !address.is_loopback()).collect()
 }
 
-/// Returns a warning for each service with hosts that no certificate covers.
+/// Warns about host names that no certificate covers. Each affected service gets one warning.
 fn missing_certificate_warnings(state: &State) -> Vec<FieldWarning> {
     let services = state.hosts_without_certificate().into_iter();
     let warning = |(service, hosts): (&str, Vec<&str>)| {
@@ -326,8 +325,8 @@ fn missing_certificate_warnings(state: &State) -> Vec<FieldWarning> {
     services.map(warning).collect()
 }
 
-/// Returns a warning if the eBPF maps cannot hold this many backends. A witness has no data path,
-/// so it assumes that the balancers use eBPF.
+/// Returns a warning if the number of backends (`servers`) exceeds the capacity of the eBPF maps. A
+/// witness has no data path, so it assumes that the balancers use eBPF.
 pub fn ebpf_capacity_warning(lane: Option<DataPathKind>, servers: usize) -> Option<FieldWarning> {
     (lane != Some(DataPathKind::AfPacket) && servers > abi::BACKENDS as usize).then(|| {
         let data =
@@ -400,9 +399,9 @@ fn side_effect_warnings(state: &State, change: &Change) -> Vec<FieldWarning> {
     disruption::disruption_warnings(state, &document)
 }
 
-/// Adjusts `document`, an earlier revision that is being restored, so that it does not re-enable a
-/// removed backend. If the cluster's events show that the backend was draining or disabled when it
-/// was removed, it stays out of service. Returns a warning for each such backend.
+/// Keeps a restored revision (`document`) from re-enabling removed backends. A backend stays out of
+/// service if the event history shows that it was last draining or disabled. Returns a warning for
+/// each such backend.
 fn restore_admin_states(document: &mut Document, state: &State) -> Vec<FieldWarning> {
     let mut disabled = Vec::new();
     for (i, service) in document.services.iter_mut().enumerate() {
@@ -495,9 +494,9 @@ pub(super) fn add_warnings(response: &mut ChangeResponse, warnings: impl IntoIte
     }
 }
 
-/// Returns this node's local subnets, or `None` if the node has no subnet in an address family that
-/// a `dsr` service uses. An interface without an address has no known subnet. Link-local addresses
-/// (RFC 3927, RFC 4291 §2.5.6) are ignored because every network segment has them.
+/// Returns this node's local subnets, or `None` if a `dsr` service uses an address family without a
+/// local subnet. An interface without an address has no known subnet. Link-local addresses (RFC
+/// 3927, RFC 4291 §2.5.6) are ignored because every network segment has them.
 fn local_subnets(lane: &SharedPacketDataPath, document: &Document) -> Option<Vec<(IpAddr, u8)>> {
     let is_on_one_segment = |address: &IpAddr| match address {
         IpAddr::V4(v4) => !v4.is_link_local(),

@@ -1,4 +1,5 @@
-//! Runs a changed health check once before it is applied, and warns if no backend passes it.
+//! Tests a changed health check once before the change is applied. Warns if no backend passes the
+//! check.
 //!
 //! The owner of the service's group runs the check, because its results decide the health of the
 //! backends, and because a witness may not reach them.
@@ -24,21 +25,19 @@ use super::context::Context;
 use super::no_backend;
 use super::query::query_node;
 
-/// The maximum number of services whose changed health checks are tested before a configuration
-/// change is applied.
+/// Changed health checks are tested before a configuration is applied. This is the maximum number
+/// of services in one test.
 const MAX_SERVICES_PER_CHECK_TRIAL: usize = 32;
-/// The maximum number of backends per service on which a changed health check is tested before it
-/// is applied.
+/// The maximum number of backends per service that are used to test a changed health check.
 const MAX_TRIAL_BACKENDS_PER_SERVICE: usize = 8;
 /// The time limit for testing changed health checks before the configuration is applied. It is
 /// below 3 s, because a query between nodes must finish within that time.
 const HEALTH_CHECK_TRIAL_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long the remaining health checks of a trial run may continue after the overall result is
-/// known.
+/// How long unfinished health checks may keep running after the result of the test is known.
 const TRIAL_CHECK_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns whether the warnings from the trial run of health checks predict that all backends of a
-/// service would go down.
+/// Returns whether testing a changed health check has predicted an outage. An outage means that all
+/// backends of a service would go down.
 pub(super) fn predicts_outage(warnings: &[FieldWarning]) -> bool {
     warnings.iter().any(|warning| matches!(warning.data, Some(ChangeWarning::HealthCheckFails { .. })))
 }
@@ -49,8 +48,8 @@ fn checks_not_tested_warning(reason: &str) -> FieldWarning {
     FieldWarning::new("service.health", "", data)
 }
 
-/// Tries the health checks that `document` changes. The caller must be an operator, because the
-/// checks connect to addresses and run scripts that the document names.
+/// Tests the health checks that `document` changes. The caller must be an operator, because
+/// `document` controls which addresses are contacted and which scripts run.
 pub(super) async fn test_changed_health_checks(
     context: &Context,
     state: &State,
@@ -114,8 +113,9 @@ fn failed_health_check_warning(document: &Document, owner: &str, failure: CheckT
     FieldWarning::new(path, "", data)
 }
 
-/// Plans a trial run of a changed health check, if the service is currently working. Returns the
-/// owner of the service's VIP group, and a copy of the service that has only the backends to check.
+/// Prepares a test of a changed health check, if the service is currently working. Returns the
+/// owner of the service's VIP group and a copy of the service. The copy contains only the backends
+/// to check.
 fn plan_health_check_trial(state: &State, service: &Service) -> Option<(NodeId, Service)> {
     let current = state.service_named(&service.name)?;
     let request = |check: &HealthCheck| HealthCheck { interval_ms: 0, rise: 0, fall: 0, ..check.clone() };
@@ -169,7 +169,7 @@ pub(super) fn run_requested_health_checks(
     Ok(CheckTrialAnswer { failures })
 }
 
-/// The progress of a health check's trial run on the backends of one service and VIP.
+/// The progress of testing a changed health check, for one VIP of one service.
 #[derive(Debug, Default)]
 struct HealthCheckTrialProgress {
     /// The number of backends that have not yet failed the trial run of the health check.

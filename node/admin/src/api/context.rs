@@ -22,8 +22,8 @@ use crate::alerts::AlertContext;
 use crate::invitation::Invitations;
 use crate::record::HistoryStore;
 
-/// How long the API delays its response until this node has applied the change, so that the
-/// client's next request to the same node sees it. After this time the node responds anyway.
+/// The maximum time that the API waits for this node to apply a change. The wait lets the client
+/// see the change in its next request to this node. After a timeout, the API responds anyway.
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the daemon's warnings about this node. The cluster layer reports its own warnings
@@ -54,7 +54,7 @@ pub struct Context {
     pub flow_sync_progress: FlowSyncProgressFn,
     /// The counters of this node's HTTP proxy.
     pub proxy_statistics: Arc<ProxyStatistics>,
-    /// The end-to-end probes of the VIPs that this node runs.
+    /// The end-to-end probes that this node sends to the VIPs.
     pub vip_probes: Arc<VipProbes>,
     /// Tracks whether traffic for each VIP group's addresses actually reaches the node that owns
     /// the group.
@@ -67,7 +67,8 @@ pub struct Context {
     pub routing_monitor: Arc<RoutingMonitor>,
     /// The join codes that this node has created for new nodes.
     pub join_invitations: Arc<Invitations>,
-    /// The source of the daemon's warnings, which `Status` shows with those of the cluster layer.
+    /// The source of the daemon's warnings. The `Status` call shows them together with the cluster
+    /// layer's warnings.
     pub warning_source: WarningSource,
     /// Builds the response when another node requests this node's details.
     pub node_details_fn: NodeDetailsFn,

@@ -71,8 +71,8 @@ fn removed_services_warning(state: &State, gone: &[&ServiceState]) -> Option<Fie
     Some(FieldWarning::new("service", "", data))
 }
 
-/// Returns the warnings about connections that a change to one service would close. `vips` has the
-/// service's current state, with one element per VIP.
+/// Returns warnings if a change to one service would close connections. `vips` holds the service's
+/// current state, with one element per VIP.
 fn service_warnings(vips: &[Arc<ServiceState>], new: &Service) -> Vec<FieldWarning> {
     let old = &vips[0];
     let path = format!("service \"{}\"", new.name);
@@ -107,7 +107,8 @@ fn service_warnings(vips: &[Arc<ServiceState>], new: &Service) -> Vec<FieldWarni
         let name = &backend.config.name;
         match (by_name.get(name.as_str()), backend.admin) {
             (_, AdminState::Disabled) => {}
-            // A service that switches to `backend_dns` keeps its backends until DNS replaces them.
+            // A service that switches to `backend_dns` keeps its current backends until the DNS
+            // results replace them.
             (None, _) if new.backend_dns.is_some() => {}
             (Some(new), _) if !each(new).contains(&server) => moved.push(name.clone()),
             // Removing a drained backend is deliberate, and a renamed backend keeps its
@@ -150,9 +151,9 @@ fn tracks_all_flows(service: &Service) -> bool {
     !can_be_stateless || is_limited || has_state
 }
 
-/// Warns about removed SNAT addresses and inside VIPs. Backends send their responses to these
-/// addresses, so the connections break when an address is removed or the service moves to a group
-/// without it.
+/// Warns when a service loses a SNAT address or a VIP on an inside network. Backends send their
+/// responses to these addresses, so losing one breaks connections. A service can also lose an
+/// address by moving to another group.
 fn source_address_warnings(
     state: &State,
     document: &Document,

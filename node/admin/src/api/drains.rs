@@ -1,12 +1,13 @@
-//! Decides whether the balancers' counters prove that a drain in a proxied service has finished.
+//! Uses the balancers' traffic counters to decide whether a backend of a proxied service has
+//! finished draining.
 
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::{BackendState, ServiceState};
 use komainu_proto::cluster::CountersAnswer;
 use komainu_proto::domain::{AdminState, NodeId};
 
-/// Returns whether a draining backend appears idle although a proxy may not have applied the drain
-/// yet. `is_idle` tells whether the traffic counters show no connection to a backend. `response_of`
+/// Returns whether an idle draining backend must still wait for a proxy to apply the drain.
+/// `is_idle` returns whether the traffic counters show no connections to a backend. `response_of`
 /// returns a balancer's traffic counters.
 pub(super) fn is_drain_awaiting_proxies<'a>(
     service: &ServiceState,
@@ -22,7 +23,7 @@ pub(super) fn is_drain_awaiting_proxies<'a>(
 }
 
 /// Returns whether a balancer's proxy has applied the change at Raft log index `index`. Releases up
-/// to 0.5.0 do not report their proxy's index, so any response from them is treated as a
+/// to 0.5.0 do not report the proxy's index. Any response from such a release counts as a
 /// confirmation.
 fn proxy_has_applied_index(response: Option<&CountersAnswer>, index: u64) -> bool {
     response.is_some_and(|response| response.proxy_applied_index.is_none_or(|applied| applied >= index))

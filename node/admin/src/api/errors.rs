@@ -26,8 +26,8 @@ pub fn from_propose_error(error: ProposeError) -> Status {
     }
 }
 
-/// Returns the status for a failed join. A timeout usually means that the joining node is
-/// unreachable, and not that the leader is.
+/// Returns the gRPC status for a failed join. A timeout usually means that the joining node, rather
+/// than the leader, is unreachable.
 pub fn from_join_error(node: &NodeIdentity, error: ProposeError) -> Status {
     match error {
         ProposeError::Timeout => Status::deadline_exceeded(format!(

@@ -1,5 +1,5 @@
-//! Allows only admins to make changes that expose programs running on the balancers themselves to
-//! clients.
+//! Some settings let clients reach programs that run on the balancers themselves. This module
+//! allows only admins to add such settings.
 //!
 //! Local delivery publishes the programs that listen on the wildcard address, and a loopback backend
 //! publishes a program that listens only on a loopback address. A tracked check can send data
@@ -17,17 +17,18 @@ use tonic::Status;
 use super::roles;
 use crate::identity::Caller;
 
-/// A setting that exposes programs running on the balancers to clients, with the name of its group
-/// or service.
+/// A setting that lets clients reach programs on the balancers. Each variant holds the name of the
+/// setting's group or service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum LocalProgramExposure<'d> {
     /// A group has `local = true`.
     AllPorts(&'d str),
     /// A VIP group exposes this port of the balancer through `local_ports`.
     LocalPort(&'d str, LocalPort),
-    /// A VIP of a group that delivers traffic to programs on the balancer itself (local delivery).
+    /// A VIP in a group with local delivery. Local delivery passes traffic to programs on the
+    /// balancer itself.
     LocalVip(&'d str, IpAddr),
-    /// A tracked check of a VIP group, identified by a hash of the check.
+    /// A tracked health check of a VIP group. The number is a hash that identifies the check.
     TrackedCheck(&'d str, u64),
     /// A service has a backend with this loopback address and port.
     LoopbackBackend(&'d str, IpAddr, u16),
@@ -58,8 +59,7 @@ impl LocalProgramExposure<'_> {
     }
 }
 
-/// Checks that the caller is an admin if the change exposes more programs running on the balancers
-/// than before.
+/// Requires the admin role if the change exposes additional programs on the balancers to clients.
 ///
 /// A change that names an unknown revision passes here, because `custom_rules` rejects it.
 ///
@@ -108,13 +108,13 @@ pub fn authorize_local_program_exposure(
     })
 }
 
-/// Returns whether the active configuration exposes programs running on the balancers to clients.
+/// Returns whether the active configuration lets clients reach programs on the balancers.
 pub fn exposes_local_programs(state: &State) -> bool {
     !local_program_exposures(&state.document()).is_empty()
 }
 
-/// Finds the first setting in `after` that newly exposes a program on the balancers to clients,
-/// compared with `before`. Returns a description of that setting.
+/// Compares the settings that expose programs on the balancers to clients. Returns a description of
+/// the first such setting that is in `after` but not in `before`.
 fn first_newly_exposed_program(before: &Document, after: &Document) -> Option<String> {
     let known = local_program_exposures(before);
     local_program_exposures(after)

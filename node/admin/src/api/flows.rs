@@ -18,7 +18,8 @@ use super::query::{MAX_FLOWS, query_node};
 /// The number of flows that are listed if the request sets no limit.
 const DEFAULT_FLOW_LIMIT: u32 = 1000;
 
-/// Returns the tracked flows that match the request, from the owners of the services' groups.
+/// Queries the owners of the services' VIP groups, and returns the tracked flows that match the
+/// request.
 pub(super) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec<Flow>, Status> {
     let FlowsRequest { service, backend, limit } = request;
     let limit = limit.unwrap_or(DEFAULT_FLOW_LIMIT);
@@ -88,7 +89,7 @@ pub(super) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
     Ok(flows)
 }
 
-/// Returns the backend that the owner of the service's group would choose for a client.
+/// Asks the owner of the service's VIP group which backend it would choose for a client.
 pub(super) async fn trace(context: &Context, request: TraceRequest) -> Result<TraceResponse, Status> {
     let TraceRequest { service, from, port } = request;
     let client: SocketAddr = from.parse().map_err(|_| {

@@ -41,7 +41,7 @@ const MAX_CALLS_PER_CONNECTION: usize = 64;
 /// The maximum number of open HTTP/2 streams on one connection, including streaming responses.
 const MAX_STREAMS_PER_CONNECTION: u32 = 64;
 /// The HTTP/2 receive window of one stream. The connection's window is large enough for all streams
-/// together, so that queued requests cannot stall the request that the server is reading.
+/// together. Queued requests therefore cannot stall the request that the server is reading.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// How long calls in progress may continue after the node starts to shut down.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -94,7 +94,7 @@ pub struct Listeners {
 
 impl Listeners {
     /// Opens the Unix socket and, if configured, the TLS listener. If the TLS listener fails to
-    /// open, `missing` decides whether to retry it later.
+    /// open, the `missing` argument decides whether to retry later.
     ///
     /// # Errors
     /// Fails if another process uses the socket, its directory cannot be created, the address is in

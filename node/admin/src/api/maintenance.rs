@@ -1,4 +1,4 @@
-//! Recognises the warnings that planned maintenance of a balancer causes.
+//! Recognises the warnings that are caused by planned maintenance of a balancer.
 
 use komainu_cluster::shell::ClusterView;
 use komainu_proto::admin::Warning;
@@ -7,8 +7,8 @@ use komainu_proto::domain::Role;
 
 /// The codes of the warnings that a balancer reports when it has no standby.
 const NO_STANDBY_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
-/// The codes of warnings that keep their severity while a node is drained. A drain triggers the
-/// hook that runs when a node loses a VIP group, so a failure of that hook still matters.
+/// The codes of warnings that keep their severity while a node is drained. A drained node runs a
+/// hook when it loses a VIP group. Hook failures therefore still matter.
 const WARNINGS_UNAFFECTED_BY_DRAIN: [&str; 2] = ["hook_failed", "hooks_unavailable"];
 
 /// The balancers that are under maintenance, which means that they are drained and own no group.

@@ -32,8 +32,8 @@ pub fn unavailable_reason(service: &ServiceState) -> Option<String> {
     }
 }
 
-/// Returns the reason why an additional VIP cannot be served: no backend has an address of the
-/// VIP's address family.
+/// Explains why an additional VIP cannot be served: the service has no backend in the VIP's address
+/// family.
 fn describe_missing_address_family(vip: IpAddr) -> String {
     format!("none of the service's backends has an {} address", if vip.is_ipv4() { "IPv4" } else { "IPv6" })
 }

@@ -120,7 +120,8 @@ pub fn find_node(view: &ClusterView, name: &str) -> Result<NodeId, Status> {
     found.ok_or_else(|| errors::not_found("node", name, view.members.iter().map(|m| m.node.name.as_str())))
 }
 
-/// Returns the reasons why a balancer could not take over a group with all its connections.
+/// Returns the reasons that would keep a balancer from taking over a VIP group without dropping
+/// connections.
 fn reasons_node_cannot_take_over(
     view: &ClusterView,
     member: &MemberView,

@@ -26,12 +26,12 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ONGOING_OUTAGES: usize = 100;
 /// The interval at which an ongoing outage is written to disk, so that a crash loses little of it.
 const SAVE_INTERVAL_MS: u64 = 300_000;
-/// The maximum time between the return of the quorum and the ownership event that confirms that a
-/// VIP group had no owner.
+/// How long after the quorum returns an owner change may still confirm a suspected outage of a VIP
+/// group.
 const OUTAGE_CONFIRMATION_WINDOW_MS: u64 = 10_000;
-/// The maximum time by which the Raft leader's clock may lag behind this node's clock. If a VIP
-/// group changed owner earlier than this margin before the end of an outage, the other nodes must
-/// have had a quorum.
+/// The maximum time by which the Raft leader's clock may lag behind this node's clock. An owner
+/// change can confirm an outage up to this long before the outage ends. An earlier owner change
+/// shows that the other nodes had a quorum.
 const MAX_CLOCK_SKEW_MS: u64 = 2_000;
 /// How long to wait for the outages of another node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ struct OutageTracker {
     /// Each ongoing outage with the time at which it was last saved.
     ongoing_outages: BTreeMap<(OutageEvidence, &'static str, String), (Outage, u64)>,
     /// Suspected outages that have ended. Each one is recorded only if its VIP group then changes
-    /// owner, which confirms that the owner had failed.
+    /// owner. The owner change confirms that the previous owner had failed.
     unconfirmed_outages: Vec<Outage>,
     /// The Raft term in which this node last knew a leader.
     last_leader_term: u64,
@@ -65,9 +65,9 @@ struct OutageTracker {
 
 impl OutageTracker {
     /// Records the current Raft term, if this node knows a leader. If a lost leader reappears in
-    /// the same term and all balancers are alive, only this node was partitioned. The suspected
-    /// outages are then discarded, so that a later failback or other change of owner is not
-    /// mistaken for proof of an outage.
+    /// the same term and all balancers are alive, only this node was partitioned. The function then
+    /// discards the suspected outages. Otherwise a later owner change, such as a failback, would
+    /// wrongly confirm them.
     fn observe_leader(&mut self, term: Option<u64>, are_balancers_alive: bool) {
         let had_lost_leader = std::mem::replace(&mut self.has_lost_leader, term.is_none());
         let Some(term) = term else { return };
@@ -138,8 +138,8 @@ impl OutageTracker {
     }
 }
 
-/// Returns the first event since the start of `outage` in which the affected VIP group lost or
-/// gained an owner.
+/// Returns the first ownership event of the affected VIP group since `outage` began. An ownership
+/// event is the release or the assignment of the group.
 fn owner_change_after_outage<'s>(state: &'s State, outage: &Outage) -> Option<&'s Event> {
     let later = state.events.iter().filter(|event| Some(event.index) > outage.leader_lost_at);
     let mut of_group = later.filter(|event| event.subject == outage.subject).map(|event| &**event);
@@ -236,9 +236,9 @@ mod isolation_tests {
 
     use super::*;
 
-    /// Simulates a network partition from 10 s to 30 s, in which this node reaches neither the Raft
-    /// leader nor the VIP group's owner. The partition starts in Raft term 1, and the group gets an
-    /// owner at `assigned_ms`. Returns the number of recorded outages.
+    /// Simulates a network partition from 10 s to 30 s, and returns the number of recorded outages.
+    /// During the partition, this node reaches neither the Raft leader nor the VIP group's owner.
+    /// The partition starts in Raft term 1, and the group gets an owner at `assigned_ms`.
     fn count_outages(term_afterwards: u64, assigned_ms: u64) -> usize {
         let address = ([198, 51, 100, 1], 7800).into();
         let node = NodeIdentity { id: NodeId(1), name: "lb1".to_owned(), role: Role::Balancer, address };

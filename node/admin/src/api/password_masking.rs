@@ -1,6 +1,6 @@
-//! Hides the password hashes in a service's `users` and the passwords of health checks from
-//! viewers and from all console pages. Applying a configuration with hidden values keeps the stored
-//! passwords.
+//! Hides health check passwords and the password hashes in a service's `users`. They are hidden
+//! from the `viewer` role and on all web console pages. Applying a configuration with hidden values
+//! keeps the stored passwords.
 
 use komainu_cluster::state::State;
 use komainu_proto::domain::Document;
@@ -19,8 +19,9 @@ pub fn hide_passwords(document: &mut Document) {
     }
 }
 
-/// Replaces each password placeholder with the stored value for the same service and user name, or
-/// for the same group and tracked check.
+/// Replaces each password placeholder with the stored value. A service's passwords are looked up by
+/// service name and user name. A tracked check's password is looked up by group name and check
+/// name.
 pub fn restore_passwords(document: &mut Document, state: &State) {
     for group in &mut document.groups {
         let Some(active) = state.groups.iter().find(|active| active.config.name == group.name) else {

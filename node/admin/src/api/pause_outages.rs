@@ -42,8 +42,9 @@ pub(super) struct PauseDetector {
 }
 
 impl PauseDetector {
-    /// Records the latest periodic snapshot of this node's state. If the node was paused between
-    /// the two previous snapshots, returns an outage for each VIP group that it owned.
+    /// Records the latest periodic snapshot of this node's state, and checks for a pause between
+    /// the two previous snapshots. After a pause, returns an outage for each VIP group that this
+    /// node owned.
     ///
     /// A gap counts only if the heartbeat thread stalled for as long, because an overloaded runtime
     /// or a step of the wall clock also causes gaps. The check is one poll late, because the first
@@ -82,8 +83,8 @@ impl PauseDetector {
 mod tests {
     use super::*;
 
-    /// Returns the outages that are detected when the node's state is polled at 1 s, 2 s, 13 s and
-    /// 14 s. Only the last poll reports the stall of `stall_s` seconds.
+    /// Polls the node's state at 1 s, 2 s, 13 s and 14 s, and returns the detected outages. Only
+    /// the last poll reports the stall of `stall_s` seconds.
     fn outages_after_polling_gap(owned_groups: &[&str], stall_s: u64) -> Vec<(u64, u64)> {
         let mut detector = PauseDetector::default();
         let polls = [(1, 0), (2, 0), (13, 0), (14, stall_s)].map(|(second, stall_s)| Poll {

@@ -1,5 +1,5 @@
-//! Queries between nodes for data that is not replicated, such as the counters, flows and traces
-//! that only a group's owner has.
+//! Lets a node query other nodes for data that is not replicated. For example, only a group's owner
+//! has the group's counters, flows and traces.
 //!
 //! The messages are `komainu.cluster.v1.NodeQuery` and `NodeAnswer`. The cluster layer encrypts and
 //! transports them as opaque bytes.
@@ -54,8 +54,8 @@ pub struct NodeQueryHandler {
 
 impl NodeQueryHandler {
     /// Creates the query handler. `lane` is the data path, or `None` on a witness. `followers`
-    /// reports the flow synchronisation progress, `counted` holds the proxy's counters, and
-    /// `delivery` tracks whether the network delivers the groups' addresses to this node.
+    /// reports the flow synchronisation progress, and `counted` holds the proxy's counters.
+    /// `delivery` tracks whether traffic for the groups' addresses reaches this node.
     pub fn new(
         lane: Option<SharedPacketDataPath>,
         followers: FlowSyncProgressFn,
@@ -133,8 +133,8 @@ impl PeerQueryHandler for NodeQueryHandler {
     }
 }
 
-/// Returns the context for VIP probes. A probe uses a node query to find out which backend its
-/// connection is forwarded to.
+/// Returns the context for VIP probes. A probe queries a node to learn which backend receives the
+/// probe's connection.
 pub fn vip_probe_context(context: &Context) -> ProbeContext {
     let proxy_statistics = context.proxy_statistics.clone();
     let (cluster, delivery, context) =
@@ -208,7 +208,7 @@ fn handle_node_query(context: &Context, query: &Query) -> Answer {
     }
 }
 
-/// Adds the states of this node's tracked checks to the response to a counters query.
+/// If `answer` is a counters response, adds the states of this node's tracked checks to it.
 fn add_tracked_check_states(mut answer: Answer, context: Option<&Context>) -> Answer {
     if let Answer::Counters(counters) = &mut answer
         && let Some(context) = context
@@ -242,9 +242,8 @@ fn handle_data_path_query(
     };
     match query {
         Query::Counters(CountersQuery {}) => {
-            // The order of the reads matters: first the Raft log index that the proxy has applied,
-            // then the proxy's counters. The counters then include every request that the proxy
-            // sent before it applied that index.
+            // Read the proxy's applied Raft log index before its counters. The counters then
+            // include every request that the proxy sent before applying that index.
             let proxy_applied_index = Some(counted.applied_raft_index());
             let counted_by_lane = lane.counters();
             let mut backends: Vec<_> =

@@ -18,8 +18,8 @@ use crate::record::report::ReportBuilder;
 use crate::record::{HistoryChunk, RETENTION_DAYS};
 
 const DAY_MS: u64 = 86_400_000;
-/// The maximum number of gaps in the local history that this node asks each peer to fill. Each
-/// restart of this node leaves one gap.
+/// The maximum number of history gaps that this node asks each peer to fill. Each restart of this
+/// node leaves one gap in its history.
 const MAX_HISTORY_GAPS: usize = 50;
 /// How long to wait for one chunk of another node's history.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,8 +61,8 @@ pub async fn events_in_period(context: &Context, request: &EventsRequest) -> Res
     Ok(events.iter().map(line::event_to_wire).collect())
 }
 
-/// Returns the events in the replicated state, plus an event for each lease that expired without a
-/// quorum during the same period.
+/// Returns the events in the replicated state. Also adds an event for each lease that expired
+/// during a loss of quorum. The added events cover the same period as the replicated events.
 pub async fn recent_events(context: &Context) -> Vec<Event> {
     let observed = outages::collect_cluster_outages(context).await;
     let state = context.replicated_state();
@@ -75,7 +75,7 @@ pub async fn recent_events(context: &Context) -> Vec<Event> {
     builder.into_events(&state).iter().map(line::event_to_wire).collect()
 }
 
-/// Limits a requested period to the time between the start of the retention period and now.
+/// Clamps a requested period to the retention period, which ends now.
 fn clamp_period(since_ms: Option<u64>, until_ms: Option<u64>) -> Result<(u64, u64), Status> {
     let now = unix_time_ms();
     // Add 1 ms to include events of the current millisecond.

@@ -25,20 +25,19 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The name and epoch of each group that a node owns.
 type OwnedGroups = Vec<(String, u64)>;
 
-/// Detects outages caused by a restart of the daemon. It saves this node's VIP groups in a file,
-/// and reads the file that the previous daemon process left.
+/// Detects outages caused by a restart of the daemon. The detector saves this node's VIP groups in
+/// a file. After a restart, it reads the file that the previous process left.
 #[derive(Debug)]
 pub(super) struct RestartDetector {
     path: PathBuf,
-    /// The VIP groups that this node owned before the daemon restarted, and that have not been
-    /// assigned an owner since.
+    /// The VIP groups that this node owned before the daemon restarted. A group is removed from
+    /// this list when it gets an owner again.
     orphaned_groups: OwnedGroups,
     /// An upper bound on the time at which the previous daemon process stopped, in Unix
     /// milliseconds.
     latest_possible_stop_time_ms: u64,
     saved_groups: OwnedGroups,
-    /// The most recent write of the file that lists this node's VIP groups: its start time and its
-    /// background task.
+    /// The start time and the background task of the latest write to the file of owned VIP groups.
     last_write: Option<(Instant, JoinHandle<()>)>,
 }
 
@@ -58,8 +57,9 @@ impl RestartDetector {
         }
     }
 
-    /// Saves the list of this node's VIP groups without waiting for the disk. Returns the outages
-    /// of the groups that were owned before the restart and have now been assigned an owner again.
+    /// Saves the list of this node's VIP groups without waiting for the disk. Also checks the
+    /// groups that this node owned before the restart. Returns an outage for each such group that
+    /// now has an owner again.
     pub(super) fn record_poll(&mut self, view: &ClusterView) -> Vec<Outage> {
         // Without a leader no lease is renewed, so this node serves no group.
         if view.leader.is_none() {
@@ -103,7 +103,8 @@ fn is_group_epoch_at_most(state: &State, group: &str, epoch: u64) -> bool {
     state.groups.iter().any(|g| g.config.name == group && g.epoch <= epoch)
 }
 
-/// Returns the groups in the file, and the latest time at which its writer can have stopped.
+/// Returns the VIP groups in the file, and an upper bound on the time at which the previous daemon
+/// process stopped.
 fn read_file(path: &Path) -> Option<(OwnedGroups, u64)> {
     let groups = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
     let refreshed = fs::metadata(path).ok()?.modified().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;

@@ -29,9 +29,10 @@ type Subnet = (IpAddr, u8);
 struct Balancer {
     name: String,
     service_subnets: Vec<Subnet>,
-    /// The subnets on which the balancer serves inside VIPs.
+    /// The subnets in which the balancer provides the backends' gateway addresses (`inside_vips`).
     gateway_subnets: Vec<Subnet>,
-    /// Whether the network delivers any address to the balancer (`fabric = "routed"`).
+    /// Whether the balancer is on a routed network (`fabric = "routed"`). Such a network can route
+    /// any address to the balancer.
     is_on_routed_network: bool,
 }
 
@@ -50,8 +51,9 @@ impl Balancer {
     }
 }
 
-/// Returns the response to another node's query for this node's subnets. The first link is the
-/// service interface. Link-local and host addresses are omitted, because they identify no subnet.
+/// Returns this node's subnets in response to another node's query. The first entry of `links` is
+/// the service interface. Link-local addresses and host addresses (/32 or /128) are omitted,
+/// because they identify no subnet.
 pub(super) fn subnets_response(links: &[LinkInfo], routed_fabric: bool) -> SubnetsAnswer {
     let identifies_subnet = |(address, len): &&Subnet| match address {
         IpAddr::V4(v4) => !v4.is_link_local() && *len < 32,
@@ -66,7 +68,7 @@ pub(super) fn subnets_response(links: &[LinkInfo], routed_fabric: bool) -> Subne
     SubnetsAnswer { service: subnets_of(service), gateway, routed_fabric }
 }
 
-/// Returns the problems that `document` would add to the active configuration.
+/// Returns the subnet problems that `document` has but the active configuration does not.
 pub(super) async fn new_subnet_problems_in_config(
     context: &Context,
     state: &State,
@@ -109,8 +111,8 @@ fn subnets_contain<'a>(subnets: impl IntoIterator<Item = &'a Subnet>, address: I
     of_family.map(|(own, len)| same_prefix(*own, address, *len)).max()
 }
 
-/// Splits the balancers' names into two lists: `has_address` returns true for the first list and
-/// false for the second. A balancer is omitted if the result is `None`.
+/// Splits the balancers' names into two lists according to `has_address`. `Some(true)` selects the
+/// first list, and `Some(false)` selects the second. `None` omits the balancer.
 fn balancers_with_and_without_address(
     balancers: &[Balancer],
     has_address: impl Fn(&Balancer) -> Option<bool>,
@@ -126,8 +128,8 @@ fn balancers_with_and_without_address(
     (inside, outside)
 }
 
-/// Returns whether two balancers share a subnet on their service interfaces in the address family
-/// of `vip`.
+/// Returns whether the service interfaces of two balancers share a subnet. Only the address family
+/// of `vip` is considered.
 fn any_balancers_share_service_subnet(balancers: &[Balancer], vip: IpAddr) -> bool {
     balancers.iter().enumerate().any(|(i, balancer)| {
         let mut of_family = balancer.service_subnets.iter().filter(|(own, _)| own.is_ipv4() == vip.is_ipv4());
@@ -137,8 +139,8 @@ fn any_balancers_share_service_subnet(balancers: &[Balancer], vip: IpAddr) -> bo
     })
 }
 
-/// Returns all problems of a configuration. `balancers` has the subnets of some of the cluster's
-/// `balancer_count` balancers.
+/// Returns all subnet problems of a configuration. `balancers` holds the known subnets and may omit
+/// some balancers. `balancer_count` is the total number of balancers in the cluster.
 fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: usize) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     let mut reject = |path: String, value: IpAddr, reason: String, action: &str| {

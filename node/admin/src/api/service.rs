@@ -79,7 +79,8 @@ impl AdminService {
         Ok(caller)
     }
 
-    /// Proposes a change that may affect settings which only an admin may change.
+    /// Checks the caller's role and proposes the change. Use this for changes that may affect
+    /// admin-only settings.
     async fn propose_service_change(
         &self,
         change: Change,
@@ -703,9 +704,9 @@ pub async fn wait_for_shutdown(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|&stop| stop).await;
 }
 
-/// Streams cluster events to a client. The `past` events come first, followed by the replicated
-/// events after the Raft log index `after`. If `past` is given and `follow` is not set, only the
-/// `past` events are sent.
+/// Streams cluster events to a client. It first sends the `past` events, and then the replicated
+/// events after the Raft log index `after`. If `past` is given and `follow` is false, it sends only
+/// the `past` events.
 async fn send_events(
     context: &Context,
     to: &mpsc::Sender<Result<Event, Status>>,
@@ -726,8 +727,8 @@ async fn send_events(
     let mut after = after;
     loop {
         let state = view.borrow_and_update().state.clone();
-        // One Raft log entry can produce several events. They appear in the replicated state at the
-        // same time, so the client cannot miss some of them.
+        // One Raft log entry can produce several events. They all appear in the replicated state at
+        // once, so the client never gets an incomplete set.
         for event in state.events.iter().filter(|event| event.index > after) {
             if to.send(Ok(line::event_to_wire(event))).await.is_err() {
                 return;

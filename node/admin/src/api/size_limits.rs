@@ -19,9 +19,8 @@ const MAX_CONFIGURED_SERVICES: usize = 2048;
 /// The total number of backends that a configuration may grow to.
 const MAX_CONFIGURED_BACKENDS: usize = 20_480;
 
-/// Rejects a configuration with more groups, group addresses, local ports or tracked checks than
-/// validation allows. Call this before any work that is done for each of them, such as probing
-/// the network.
+/// Rejects a configuration that exceeds the limit on groups, group addresses, local ports or
+/// tracked checks. Call this before any per-item work, such as probing the network.
 ///
 /// # Errors
 /// Returns the errors of [`validate`], which checks these limits first.
@@ -67,9 +66,9 @@ pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProb
         .collect()
 }
 
-/// Returns an error if the service settings together exceed the size limit of an API request. There
-/// is no error if the active configuration or a stored revision is at least as large, because every
-/// revision must remain restorable.
+/// Returns an error if the total size of the service settings exceeds the API request limit. The
+/// size is still allowed if the active configuration or a stored revision is at least as large.
+/// This exception keeps every revision restorable.
 fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProblem> {
     let len = services_and_checks_encoded_len(document);
     let is_allowed = len <= MAX_EXPANDED_CONFIG_BYTES
@@ -87,8 +86,8 @@ fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProble
     })
 }
 
-/// Returns the size in bytes of all services, counted once for each VIP, and of all tracked checks.
-/// Backends are excluded, because their number has its own limit.
+/// Returns the total size in bytes of all services and tracked checks. A service counts once for
+/// each of its VIPs. Backends are excluded, because their number has its own limit.
 fn services_and_checks_encoded_len(document: &Document) -> usize {
     let services = document.services.iter().map(|s| admin::Service { backends: Vec::new(), ..s.into() });
     let checks = document.groups.iter().flat_map(|group| &group.track);

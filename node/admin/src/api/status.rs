@@ -30,12 +30,13 @@ use super::warnings;
 use crate::record::OutageSummary;
 use crate::record::line::TrafficTotals;
 
-/// How long `Status` waits for another node's counters and for this node's own warnings.
+/// How long the `Status` call waits when it collects another node's counters or this node's
+/// warnings.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The counters and leases that each queried node reported.
 type CountersByNode = HashMap<NodeId, NodeCounters>;
-/// The latest health check result of each backend on this node. The replicated state does not have
+/// This node's latest health check result for each backend. The replicated state does not have
 /// these results. It stores only the reason for a backend's last change of health.
 type LatestCheckResults = HashMap<BackendId, String>;
 
@@ -125,8 +126,8 @@ fn latest_check_results(context: &Context) -> LatestCheckResults {
     checked.filter(|c| c.passed_count + c.failed_count > 0).map(|c| (c.backend, c.reason)).collect()
 }
 
-/// Queries the counters and leases of the group owners, and of all balancers if there are services
-/// or tracked checks. Nodes that do not respond are omitted.
+/// Queries the group owners for their counters and leases. If any service or tracked check exists,
+/// it queries all balancers. Nodes that do not respond are omitted.
 async fn query_owner_counters(context: &Context, view: &ClusterView, local_only: bool) -> CountersByNode {
     let mut owners: Vec<NodeId> = view.state.groups.iter().filter_map(|g| g.owner).collect();
     if !view.state.services.is_empty() || view.state.groups.iter().any(|g| !g.config.track.is_empty()) {
@@ -303,8 +304,8 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &CountersByNode)
     let counters =
         group.owner.and_then(|owner| owners.get(&owner)).map(|counters| &counters.counters_response);
     let theirs = counters.and_then(|c| c.leases.iter().find(|l| l.group == group.id.0)).map(|l| l.left_ms);
-    // Use the remaining lease time that the group's owner reports. If there is no report, use this
-    // node's own record of the lease, which it has if it is the Raft leader.
+    // Prefer the remaining lease time that the group's owner reports. Otherwise use this node's own
+    // record of the lease. The Raft leader has such a record.
     let lease_left_ms = theirs.or_else(|| lease_remaining_ms_if_known(group, view)).unwrap_or(0);
     let owner = effective_owner(group, view, counters.map(|_| lease_left_ms));
     GroupStatus {
@@ -327,7 +328,7 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &CountersByNode)
     }
 }
 
-/// Returns the state of each of the group's tracked checks on each balancer.
+/// Returns each balancer's result for every tracked check of the group.
 fn tracked_checks(
     group: &GroupState,
     view: &ClusterView,
@@ -380,8 +381,8 @@ fn standby_caught_up(
     Some(standbys.any(|m| counters.followers.iter().any(|f| f.node == m.node.id.0 && f.caught_up)))
 }
 
-/// Returns how many of the owner's tracked flows the standby lacks, which is an upper bound on the
-/// connections that a failover can break.
+/// Returns the number of tracked flows that the owner has but the standby lacks. A failover can
+/// break at most this many connections.
 ///
 /// With several standbys, the smallest lag is used. A standby that has not completed a full
 /// synchronisation counts as lacking all flows.
@@ -589,9 +590,9 @@ fn http_counters(counters: &BackendCounters) -> HttpCounters {
     }
 }
 
-/// Returns how many milliseconds remain of a period that began at `started_ms`, according to this
-/// node's wall clock. The result is for display only, because the Raft leader measures the period
-/// with the cluster clock.
+/// Returns the remaining milliseconds of a period that began at `started_ms`. The calculation uses
+/// this node's wall clock. The result is for display only, because the Raft leader measures the
+/// period with the cluster clock.
 fn remaining_duration_ms(started_ms: u64, length_ms: u64) -> u64 {
     (started_ms.saturating_add(length_ms)).saturating_sub(unix_time_ms()).min(length_ms)
 }

@@ -547,8 +547,8 @@ async fn impossible_join_is_rejected_immediately() {
     node.stop().await;
 }
 
-/// Regression test: an admitted node that never started was not listed, could not be removed with
-/// `node leave`, and joined when it finally started.
+/// Regression test: a node was admitted but never started. The node was not listed, and `node
+/// leave` could not remove it. It then joined the cluster when it finally started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pending_join_is_listed_and_can_be_cancelled() {
     let world = TestCluster::new(1);

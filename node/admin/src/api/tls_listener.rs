@@ -1,5 +1,4 @@
-//! The TLS listener of the remote admin API, which only passes on clients with a trusted
-//! certificate.
+//! The TLS listener of the remote admin API. It accepts only clients with a trusted certificate.
 //!
 //! tonic could perform the handshakes, but it does not report failed ones, and rejected clients
 //! must appear in the audit log.
@@ -36,8 +35,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent TLS handshakes, which bounds the memory that unauthenticated
 /// clients can use. At the limit, the listener aborts the oldest handshake to admit a new client.
 const MAX_HANDSHAKES: usize = 64;
-/// The maximum number of authenticated connections for each role. At the limit, a new connection
-/// closes the oldest connection of the same role, so dead connections cannot lock clients out.
+/// The maximum number of authenticated connections for each role. At the limit, the listener closes
+/// the role's oldest connection to admit a new one. Dead connections therefore cannot lock clients
+/// out.
 const MAX_CONNECTIONS_PER_ROLE: usize = 128;
 /// The delay after `accept` fails. The usual cause is a lack of file descriptors, so an immediate
 /// retry would fail too.
@@ -47,8 +47,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_REJECTIONS_LOGGED: u32 = 20;
 /// The period to which [`MAX_REJECTIONS_LOGGED`] applies.
 const REJECTION_LOG_WINDOW: Duration = Duration::from_secs(10);
-/// The maximum number of client certificates that are remembered as already logged. Remembering
-/// them prevents repeated log lines.
+/// The listener remembers logged client certificates to avoid repeated log lines. This is the
+/// maximum number that it remembers.
 const MAX_LOGGED_CERTIFICATES: usize = 1024;
 
 /// The connections of authenticated clients.

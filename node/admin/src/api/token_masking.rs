@@ -1,4 +1,5 @@
-//! Masks configuration values that may contain access tokens, for users with the `viewer` role.
+//! Hides configuration values from users with the `viewer` role if the values may contain access
+//! tokens.
 //!
 //! An export for a viewer has the placeholder `(hidden)` in place of each such value. When that
 //! export is applied or used in a dry run, the placeholders are replaced with the active values of
@@ -19,8 +20,7 @@ struct SensitiveKey {
     /// The key's path within a service.
     path: &'static str,
     values_in_service: fn(&mut Service) -> &mut [String],
-    /// Returns the length in bytes of the value's prefix that stays unmasked for users with the
-    /// `viewer` role.
+    /// Returns how many leading bytes of a value stay visible to users with the `viewer` role.
     unmasked_prefix_len: fn(&str) -> usize,
 }
 
@@ -83,8 +83,8 @@ fn header_name_len(line: &str) -> usize {
     line.split_once(':').map_or(0, |(_, value)| line.len() - value.trim_start().len())
 }
 
-/// Returns the length of the unmasked prefix of a send/expect health check step. A `send` step
-/// shows only its keyword, and any other step is shown in full.
+/// Returns how many leading bytes of a send/expect health check step stay visible. A `send` step
+/// shows only its keyword. Any other step is shown in full.
 fn check_step_visible_prefix_len(step: &str) -> usize {
     match step.trim_start().starts_with("send") {
         true => step.find(' ').map_or(0, |at| at + 1),
@@ -137,14 +137,14 @@ fn hide_service_secrets(service: &mut Service) {
     }
 }
 
-/// Wraps a VIP group's health check in a dummy service, so that [`SENSITIVE_KEYS`] masks it like
-/// the health check of a service.
+/// Wraps a VIP group's health check in a dummy service. [`SENSITIVE_KEYS`] can then mask the check
+/// like a service's health check.
 fn wrap_health_check_in_service(health: HealthCheck) -> Service {
     Service { health, ..Service::default() }
 }
 
-/// Replaces each `(hidden)` placeholder with the real value from the applied service of the same
-/// name.
+/// Replaces each `(hidden)` placeholder with its real value. The value comes from the service of
+/// the same name in the active configuration.
 ///
 /// # Errors
 /// Returns the first placeholder that stands for no active value. A placeholder must never be

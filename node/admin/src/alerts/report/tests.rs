@@ -36,8 +36,8 @@ impl Simulation {
         )
     }
 
-    /// Polls the reporter once per simulated second. For each message, returns the second at which
-    /// it was sent and its alerts in the form `state code about`.
+    /// Polls the alert batcher once per simulated second. Returns the send time (in seconds) and
+    /// the alerts of each message. Each alert is formatted as `state code about`.
     fn poll_every_second(&mut self, seconds: Range<u64>, warnings: &[Condition]) -> Vec<(u64, Vec<String>)> {
         let active_warnings: Vec<ActiveWarning> = warnings
             .iter()

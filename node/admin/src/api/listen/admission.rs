@@ -33,13 +33,14 @@ use super::{heap, protobuf};
 use crate::api::roles;
 use crate::identity;
 
-/// The size in bytes above which a request body counts as large, and waits for other large requests
-/// of the same role.
+/// The size in bytes above which a request body counts as large. Large requests from users with the
+/// same role are handled one at a time.
 pub const LARGE_BODY_LEN: usize = 16 << 10;
 /// The time limit for receiving a request body. It allows for the largest configuration on a slow
 /// link.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a large request waits for earlier large requests of the same role.
+/// How long a large request waits in the queue behind other large requests. Each user role has its
+/// own queue.
 const LARGE_REQUEST_QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why a request body was not read.
@@ -96,8 +97,8 @@ pub struct LargeRequestThreads {
 }
 
 impl LargeRequestThreads {
-    /// Starts the threads. Call this early: glibc creates only eight malloc arenas per CPU, and a
-    /// thread that starts later shares the arena, and its lock, with another thread.
+    /// Starts the threads. Call this early, because glibc creates only eight malloc arenas per CPU.
+    /// A thread that starts later must share an arena and the arena's lock with another thread.
     ///
     /// # Errors
     /// Fails if the operating system cannot create a thread.
@@ -195,7 +196,7 @@ impl AdmissionControl {
         parsed.await?
     }
 
-    /// Runs an API call. The call of a large request, which holds a permit in `slot`, runs on a
+    /// Runs an API call. If `slot` holds a permit, the request is large and the call runs on a
     /// dedicated thread.
     ///
     /// # Errors
@@ -268,7 +269,7 @@ pub async fn admit_grpc(
     }
 }
 
-/// Returns the call of the admin service that a gRPC request path names.
+/// Returns the admin service's method for a gRPC request path.
 fn grpc_method_for_path(path: &str) -> Option<MethodDescriptor> {
     let name = path.strip_prefix('/')?.strip_prefix(SERVICE_NAME)?.strip_prefix('/')?;
     PROTO_DESCRIPTORS.get_service_by_name(SERVICE_NAME)?.methods().find(|call| call.name() == name)

@@ -15,8 +15,8 @@ use tonic::Status;
 
 type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A thread that polls futures. The futures use the timers and sockets of the runtime in which the
-/// thread was started, and the tasks that they spawn run on that runtime.
+/// A thread that polls futures. The thread uses the Tokio runtime in which it was started. That
+/// runtime provides the timers and sockets, and runs any spawned tasks.
 ///
 /// Dropping this value waits for the thread to end, so that the thread never polls a timer of a
 /// runtime that has shut down. A future that runs on the thread must therefore not own this value.
@@ -56,8 +56,8 @@ impl RequestThread {
         Ok(RequestThread { jobs, _thread: JoinOnDrop(Some(thread)) })
     }
 
-    /// Runs `work` on the thread and returns its output. Other work runs while `work` waits.
-    /// Dropping the returned future cancels `work` at its next `await`.
+    /// Runs the future `work` on the thread and returns its output. The thread polls other futures
+    /// while `work` is pending. Dropping the returned future cancels `work` at its next `await`.
     ///
     /// # Errors
     /// Returns `INTERNAL` if `work` panicked.

@@ -104,8 +104,9 @@ fn parameter_object(field: &FieldDescriptor) -> Json {
     json!({ "name": field.name(), "in": "query", "description": description, "schema": field_schema(field) })
 }
 
-/// Returns the schema of a message. Only types that never occur in a response forbid additional
-/// properties, so that generated clients accept the fields that later releases add.
+/// Returns the schema of a message. Types that occur in responses allow additional properties, so
+/// that generated clients accept new fields from later releases. All other types forbid additional
+/// properties.
 fn message_schema(kind: &MessageDescriptor, is_closed: bool) -> Json {
     let file = kind.parent_file();
     let properties: Map<String, Json> = kind

@@ -22,7 +22,7 @@ use crate::api::listen::protobuf;
 pub struct CallRequest {
     /// The encoded protobuf message.
     pub protobuf_bytes: Vec<u8>,
-    /// Whether the request has `follow` set, so that its response never ends.
+    /// Whether the request sets `follow`. The response to such a request never ends.
     pub is_endless_stream: bool,
     /// The line number of each field, if the configuration was sent as TOML.
     pub toml_line_numbers: Option<FieldLineNumbers>,

@@ -1,5 +1,5 @@
-//! A TLS connection to the admin API. It fails as soon as its client certificate is no longer
-//! trusted, or when it is evicted to admit newer connections.
+//! A TLS connection to the admin API. The connection fails as soon as the client certificate is no
+//! longer trusted. It also fails when the listener evicts it to admit newer connections.
 
 use std::io;
 use std::pin::Pin;
@@ -33,8 +33,9 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// ends streams and idle connections too, and no further request is read after it.
 pub struct AdminConnection {
     stream: TlsStream<TcpStream>,
-    /// Completes when the connection must close, because its client certificate is no longer
-    /// trusted or it was evicted to admit newer connections. The field is `None` after that.
+    /// A future that completes when the connection must close. This happens when the client
+    /// certificate is no longer trusted or the listener evicts the connection. The field is `None`
+    /// afterwards.
     trust_lost: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 

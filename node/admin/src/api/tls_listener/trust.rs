@@ -101,7 +101,7 @@ pub struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// Verifies the chain of an established connection as if it had been presented now.
+    /// Verifies the certificate chain of an established connection again, as in a new handshake.
     pub fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         self.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
