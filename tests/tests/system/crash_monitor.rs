@@ -1,5 +1,5 @@
-//! Tests the death notice, by which a monitor process tells the other nodes that its daemon has
-//! died, and the failover that the notice triggers.
+//! Tests the death notice and the failover that it triggers. When a daemon dies, its monitor
+//! process sends this notice to the other nodes.
 
 use std::time::{Duration, Instant};
 
@@ -105,9 +105,9 @@ fn death_notice_from_the_leader_allows_an_immediate_election() {
     assert_eq!(bed.wait_for_owner(), other);
 }
 
-/// The death notice must be sent as soon as no thread of the killed daemon can run again, without
-/// waiting for the kernel to free the process. With many sockets, as with a second network, freeing
-/// the process took longer than a lease.
+/// The death notice must be sent as soon as all threads of the killed daemon have stopped for good.
+/// The notice must not wait until the kernel has freed the process. Freeing took longer than a
+/// lease when the daemon had many sockets, for example with a second network.
 fn death_notice_is_sent_before_the_kernel_has_freed_the_process() {
     let sizes = StandardTopology { inside_segment_backend_count: 1, ..StandardTopology::default() };
     // Run without other tests, because the death notice must be logged and read while the kernel
@@ -183,7 +183,8 @@ fn graceful_shutdown_notifies_the_peers_and_leaves_no_monitor() {
     for node in [owner.as_str(), "wit", last.as_str()] {
         assert!(bed.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     }
-    // Each node must have received one crash notification for every node that stopped before it.
+    // Each node must have received one crash notification from each of the nodes that stopped
+    // earlier.
     for (node, ends) in [(owner.as_str(), 0), ("wit", 1), (last.as_str(), 2)] {
         assert_eq!(count_death_notices(&bed, node), ends, "{node}: {}", bed.cluster.node_log(node));
     }
@@ -246,8 +247,8 @@ fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     wait_for_crash_monitor(&bed, &owner);
     let killed = bed.cluster.kill_daemon_and_monitor(&owner);
     let taken = wait_for_vip_claim(&bed, &other, killed);
-    // Allow for one heartbeat interval. The nodes' promise not to vote for a new leader runs from
-    // the last heartbeat, which may have been sent that long before the kill.
+    // Allow for one heartbeat interval. At each heartbeat, the nodes promise not to vote for a new
+    // leader for some time. The last heartbeat may have been sent one interval before the kill.
     assert!(taken - killed > VOTE_PROMISE_DURATION - Duration::from_millis(100), "{:?}", taken - killed);
     assert_eq!((count_death_notices(&bed, &other), count_death_notices(&bed, "wit")), (0, 0));
 }

@@ -410,8 +410,8 @@ fn check_secrets_are_redacted(site: &mut AdminApiFixture) {
         site.run_cli_expecting(true, "viewer", &["status", "--json"]),
     ];
 
-    // Applying the redacted or the full export keeps the secret tokens. A placeholder that matches
-    // no stored secret is rejected.
+    // The stored secret tokens must survive when the operator applies either export, redacted or
+    // full. A placeholder is rejected if it matches no stored secret.
     for text in [&export, &full_export] {
         site.apply(true, "operator", text, &[]);
         assert_eq!(site.run_cli("operator", "lb1", &["export"]).stdout, full_export);

@@ -124,8 +124,8 @@ fn thousand_connections_per_mode_survive_a_failover() {
     assert_connections_alive(&pools, "after the second failover");
 }
 
-/// Fails over during the transition to a new Maglev table after a backend change. Connections that
-/// were opened before the change use the drained backend. For later connections, only the flow
+/// Fails over after a backend change, while the transition to the new Maglev table is in progress.
+/// Connections from before the change use the drained backend. For later connections, only the flow
 /// table records the backend.
 fn connections_survive_a_failover_right_after_a_backend_change() {
     let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, false));

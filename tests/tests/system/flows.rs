@@ -59,8 +59,9 @@ impl Drop for TcpServer {
     }
 }
 
-/// Regression test: with backends on two networks and a SNAT address on each, 11 of 40 connections
-/// used the other network's address, to which the backends had no route.
+/// Regression test: the backends were on two networks, and each network had its own SNAT address.
+/// 11 of 40 connections used the SNAT address of the wrong network. The backends had no route to
+/// that address.
 fn each_backend_sees_the_snat_address_of_its_own_network() {
     let sizes = StandardTopology {
         service_segment_backend_count: 2,
@@ -386,8 +387,9 @@ fn connection_rate_limit_affects_only_the_offending_client() {
     }
 }
 
-/// Regression test: an inside VIP, which backends use as their gateway, set the router flag only in
-/// unsolicited neighbour advertisements. Its solicited advertisements cleared the flag again.
+/// Regression test: backends use a VIP on an inside network as their gateway. The owner set the
+/// router flag for this VIP only in unsolicited neighbour advertisements. The solicited
+/// advertisements then cleared the flag again.
 fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY);
     let file = bed.cluster.lab.dir().join("inside.pcap");
@@ -395,9 +397,9 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
     bed.form_cluster(|lab| with_lenient_health_checks(all_forwarding_modes_config(lab)));
     let at = SocketAddr::from((vip(1), ports_for_mode("nat-transparent").0));
     wait_for_backends(bed.client(), at, 2);
-    // Flush the backends' neighbour caches to force solicited neighbour advertisements. Their
-    // earlier solicitations may have been answered by the owner's unsolicited advertisement when it
-    // took the VIP.
+    // Flush the backends' neighbour caches to force solicited neighbour advertisements. The owner
+    // sent an unsolicited advertisement when it took the VIP. That advertisement may have satisfied
+    // the backends' earlier solicitations.
     for server in ["bi1", "bi2"] {
         let flush = || Command::new("ip").args(["-6", "neigh", "flush", "all"]).status();
         assert!(bed.host(server).run_in_namespace(flush).unwrap().success());

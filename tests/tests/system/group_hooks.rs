@@ -88,8 +88,8 @@ fn kill_daemon_and_hook_runner(bed: &mut TestBed, node: &str) {
     bed.cluster.sigkill(node);
 }
 
-/// Asserts that each run of the hook for gaining a VIP group is followed by exactly one run of the
-/// hook for losing it, with the same epoch.
+/// Asserts that the gain hook and the loss hook of a VIP group run alternately. Exactly one loss
+/// must follow each gain, and both must have the same epoch.
 fn assert_hooks_alternate(log: &str) {
     let lines: Vec<&str> = log.lines().filter(|line| !line.ends_with(" start")).collect();
     for pair in lines.chunks(2) {
@@ -123,8 +123,8 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     wait_for("the hook's child to be killed", CLUSTER_STATE_WAIT_TIMEOUT, is_gone).unwrap();
     assert_eq!(wait_for_gain_hook(&bed, &second), epoch);
 
-    // The node regains the VIP group while its hook for losing the group still hangs, so the hook
-    // for gaining it has to wait.
+    // The node regains the VIP group while its loss hook still hangs. The gain hook must wait for
+    // the loss hook.
     fs::write(hook_file_path(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &first);
     wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "moved"));

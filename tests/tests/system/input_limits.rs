@@ -172,8 +172,8 @@ impl AdminApiFixture {
     }
 
     /// Limits the daemon's memory, so that an unbounded allocation cannot exhaust the test machine.
-    /// The limit counts address space that was never touched or has been released, so it is higher
-    /// than [`MAX_MEMORY_GROWTH`].
+    /// The limit is higher than [`MAX_MEMORY_GROWTH`], because it also counts untouched and
+    /// released address space.
     fn limit_memory(&self) {
         let pid = self.test_bed.cluster.node_process(&self.owner).pid();
         let limit = self.daemon_memory_bytes("VmData").unwrap() + 2 * MAX_MEMORY_GROWTH;

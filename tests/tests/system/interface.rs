@@ -117,12 +117,13 @@ fn daemon_starts_with_a_renamed_interface_and_ip_forwarding_enabled() {
     }
 }
 
-/// Regression test: an owner did not announce a new MAC address (caused by a bridge, a bond or
-/// `ip link set address`). Clients lost the VIP for 43 s, until their ARP entries expired.
+/// Regression test: an owner did not announce its VIPs again after its MAC address had changed. A
+/// bridge, a bond or `ip link set address` can cause such a change. Clients lost the VIP for 43 s,
+/// until their ARP entries expired.
 fn owner_announces_its_vips_again_after_a_mac_address_change() {
     const NEW_MAC: [u8; 6] = [0x02, 0, 0, 0, 0x77, 0x01];
-    /// The number of initial announcements for IPv4 and IPv6, after which they are a minute apart
-    /// (`packet/src/announce.rs`).
+    /// The number of initial VIP announcements for IPv4 and IPv6. Later announcements are a minute
+    /// apart (`packet/src/announce.rs`).
     const INITIAL_VIP_ANNOUNCEMENT_COUNTS: [(ClaimKind, usize); 2] =
         [(ClaimKind::GarpRequest, 6), (ClaimKind::UnsolicitedNa, 3)];
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);

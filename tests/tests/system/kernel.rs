@@ -189,8 +189,8 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
     });
 }
 
-/// Regression test: an XDP program left by a crash stayed attached without a lease, and hid all VIP
-/// traffic from the `af_packet` data path that was started next.
+/// Regression test: after a crash, the XDP program stayed attached without a lease. The next daemon
+/// used the `af_packet` data path, and the old program hid all VIP traffic from it.
 #[test]
 fn restart_on_another_data_path_removes_the_ebpf_program_left_by_a_crash() {
     with_cluster_on_data_path(DataPathKind::Xdp, |bed| {
@@ -313,9 +313,9 @@ fn cleanup_removes_only_orphaned_programs_regardless_of_the_configured_interface
     }
 }
 
-/// Regression test: a second daemon replaced the eBPF program of a running one. The VIP was then
-/// unreachable, even after the second daemon had exited, while the first still reported itself as
-/// an eligible owner.
+/// Regression test: a second daemon replaced the eBPF program of a running daemon. The VIP stayed
+/// unreachable even after the second daemon had exited. Meanwhile, the first daemon still reported
+/// itself as an eligible owner.
 #[test]
 fn second_daemon_cannot_use_the_interface_of_a_running_daemon() {
     for lane in KERNEL_DATA_PATHS {

@@ -19,8 +19,8 @@ const LOADMASTER_MIGRATION_PAGE: &str = include_str!("../../../docs/migrate-load
 const SITE_HOST_NAME: &str = "www.example.com";
 const HTTP_URL: &str = "http://www.example.com/";
 const HTTPS_URL: &str = "https://www.example.com/";
-/// Requests per round. A round must be long enough that it cannot miss a backend by chance, or a
-/// backend that wrongly receives traffic would go unnoticed.
+/// Requests per round. A round must be large enough to reach every backend that is in rotation.
+/// Otherwise the test could overlook a backend that wrongly receives traffic.
 const REQUESTS_PER_ROUND: usize = 40;
 
 #[test]

@@ -280,8 +280,8 @@ fn icmp_reaches_the_proxy_of_another_active_balancer() {
             has_error.then_some(()).ok_or_else(|| "lb2 has received no ICMP error".to_owned())
         })
         .unwrap();
-        // Ping another address of the balancer. That address and HAProxy's address are alike:
-        // neither is assigned to an interface that the data path uses.
+        // Ping the balancer's address on the cluster network. This address resembles HAProxy's
+        // address, because neither belongs to a data path interface.
         router.run_in_namespace(|| ping(other_addresses[family], 1, 56, RESPONSE_TIMEOUT)).unwrap();
     }
 }

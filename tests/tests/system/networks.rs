@@ -29,8 +29,8 @@ use crate::traffic::{FORWARDING_MODES, ports_for_mode, wait_for_backends};
 /// Maps a host number to its IPv4 and IPv6 addresses on one network.
 type HostNumberToAddressesFn = fn(u8) -> [IpAddr; 2];
 
-/// Names of the additional network segments: two more inside networks, and a network that is
-/// reached through a router on the third inside network.
+/// Names of the additional network segments. The first two are the second and third inside
+/// networks. The last is behind a router, which is attached to the third inside network.
 const SECOND_INSIDE_SEGMENT: &str = "inside2";
 const THIRD_INSIDE_SEGMENT: &str = "inside3";
 const ROUTED_SEGMENT: &str = "behind";
@@ -318,10 +318,9 @@ fn connections_to_all_networks_survive_a_failover() {
     assert_connections_alive(&held, "after the owner was killed");
 }
 
-/// A node that is disconnected from one of its networks must hand over its VIP groups. If all nodes
-/// are disconnected from the same network, only the backends on that network go down. This is also
-/// a regression test: in that situation the standby counted as ineligible, so it did not replace a
-/// dead owner.
+/// A node must hand over its VIP groups when it loses one of its networks. If all nodes lose the
+/// same network, only the backends on that network go down. Regression test: in the second case the
+/// standby counted as ineligible and did not replace a dead owner.
 fn network_failure_affects_only_the_backends_on_that_network() {
     let (mut bed, _servers) = start_cluster();
     let held = open_synchronised_connections(&bed);
@@ -363,8 +362,8 @@ fn network_failure_affects_only_the_backends_on_that_network() {
     serves(&bed, 5);
 }
 
-/// An interface gets its address late, as with DHCP. From then on, the owner answers ARP on that
-/// interface for the VIPs of its network.
+/// An interface gets its address late, as with DHCP. The owner must then answer ARP on that
+/// interface for the VIPs in the interface's subnet.
 fn inside_vip_is_served_once_its_interface_gets_an_address() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, multi_network_topology());
     for node in ["lb1", "lb2"] {

@@ -20,8 +20,8 @@ fn history_survives_a_restart_of_every_daemon() {
     };
     wait_until_all_backends_serve(&bed);
     // Run `komainu report` once to start counting traffic. Later connection counts may be slightly
-    // too low. The report subtracts all of the balancers' own VIP probes, even probes that no owner
-    // had counted.
+    // too low. The report subtracts every VIP probe that the balancers sent, even if no owner
+    // counted that probe as a connection.
     report(&bed, "lb1", &[]);
     assert_eq!(send_requests(bed.client(), http_address(0), 70, RESPONSE_TIMEOUT).failed, 0);
     bed.backends.get_mut("be2").unwrap().kill();

@@ -99,9 +99,9 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
     assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
-/// Regression test: the surviving node of a pair hung after a restart if its configuration file
-/// listed a witness that had not joined yet. The node waited for the result of a VIP probe. That
-/// probe never ran, because the file no longer described a pair.
+/// Regression test: the surviving node of a pair hung after a restart. Its configuration file
+/// listed a witness that had not joined yet, so the file no longer described a pair. The node
+/// therefore never ran a VIP probe, but still waited for the probe's result.
 #[test]
 fn restarted_survivor_becomes_leader_although_its_config_lists_a_third_node() {
     let mut bed = start_pair("availability");

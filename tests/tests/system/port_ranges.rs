@@ -20,11 +20,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::flow_sync::wait_for_flow_sync;
 use crate::traffic::{wait_for_backends, with_lenient_health_checks};
 
-/// The client's source ports for IPv4 and IPv6, both below the ephemeral range. They differ because
-/// a closed port may not be free at once: a parallel test may have forked a child process that
-/// still holds copies of all sockets.
+/// The client's source ports for IPv4 and IPv6, both below the ephemeral range. The two ports
+/// differ because a closed port may not be free at once. A parallel test may have forked a child
+/// process that still holds copies of all sockets.
 const CLIENT_SOURCE_PORTS: [u16; 2] = [30_000, 30_001];
-/// For each range service: its mode, its first port and extra settings. The last one keeps each
+/// The mode, first port and extra settings of each port range service. The last service keeps each
 /// client on one backend.
 const PORT_RANGE_SERVICES: [(&str, u16, &str); 4] = [
     ("nat", 10_000, ""),
@@ -156,8 +156,9 @@ fn connect_and_check_echo(
     })
 }
 
-/// Sends datagrams from one socket to each address in `all`, until a reply has arrived from that
-/// exact address and port. Returns the name of the backend that replied for each address.
+/// Sends datagrams from one socket to each address in `all`. Retries until every destination has
+/// replied from its exact address and port. Returns the name of the replying backend for each
+/// address.
 fn query_all_addresses(socket: &UdpSocket, all: &[SocketAddr]) -> BTreeMap<SocketAddr, String> {
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let mut answers = BTreeMap::new();

@@ -289,7 +289,7 @@ fn assert_expired_certificate_is_reported(bed: &TestBed, authority: &Certificate
     assert_response_ends_with(bed, vip(0), "https://shop.example/", &[], "\n200 2 ");
 }
 
-/// Returns the HAProxy line of `komainu check` on `lb1`, with a fake HAProxy that reports
+/// Runs `komainu check` on `lb1` and returns the output line about HAProxy. A fake HAProxy reports
 /// `version`. `None` simulates a missing HAProxy.
 fn haproxy_check_line(bed: &TestBed, version: Option<&str>) -> String {
     let sbin = bed.cluster.lab.dir().join("other-sbin");

@@ -152,8 +152,8 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
     assert_counters_and_access_log(&bed);
 }
 
-/// Regression test: a proxy process that had been replaced after a configuration change was no
-/// longer queried, so a drain did not wait for its requests.
+/// Regression test: after a configuration change had replaced a proxy process, the old process was
+/// no longer queried. A drain therefore did not wait for that process's requests.
 #[test]
 fn drain_waits_for_the_requests_of_a_replaced_proxy() {
     let document = |lab: &Lab| {
@@ -270,8 +270,8 @@ fn assert_counters_and_access_log(bed: &TestBed) {
     assert!(server["new_flows"].as_u64() >= Some(5), "{server}");
     let shown = bed.cluster.cli_expect_success("lb1", &["service", "show", "slow"]).unwrap().stdout;
     assert!(shown.contains("2XX"), "{shown}");
-    // The 5xx responses for requests that timed out in HAProxy's queue count for the service, not
-    // for any backend.
+    // HAProxy responds with 5xx when a request times out in its queue. These responses count for
+    // the service, not for any backend.
     let hurried = status["services"].as_array().unwrap().iter().find(|s| s["name"] == "hurried").unwrap();
     assert!(hurried["http"]["answers_5xx"].as_u64() >= Some(1), "{hurried}");
     assert_eq!(hurried["backends"][0]["http"]["answers_5xx"], 0, "{hurried}");

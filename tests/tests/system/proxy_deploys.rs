@@ -22,8 +22,8 @@ const BACKEND_REPLACEMENTS: u16 = 30;
 const INITIAL_WEBSOCKET_COUNT: usize = 100;
 /// The port of the first temporary backend. Each backend has its own port.
 const FIRST_BACKEND_PORT: u16 = 9500;
-/// The ports of the services with a sticky cookie, with source IP hashing, and with HTTP/2
-/// backends.
+/// The ports of three services. The first uses a sticky cookie, the second uses source IP hashing,
+/// and the third has HTTP/2 backends.
 const SHOP_PORT: u16 = 8081;
 const SOURCE_IP_PORT: u16 = 8082;
 const H2_PORT: u16 = 8083;
@@ -240,9 +240,8 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
         1,
         "maximum number of concurrent requests"
     );
-    // Both balancers must hash each client to the same backend. One balancer's HAProxy has had
-    // thirty backend changes at run time, whereas the other's is restarted with the final list of
-    // backends.
+    // Both balancers must hash each client to the same backend. One HAProxy has applied thirty
+    // backend changes at run time. The other HAProxy is restarted with the final list of backends.
     let selected_backends =
         || (1..=40).map(|client| request_from_client(&bed, client, "/")).collect::<Vec<_>>();
     let (before, owner) = (selected_backends(), bed.wait_for_owner());

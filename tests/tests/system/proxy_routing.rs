@@ -98,8 +98,8 @@ fn assert_routing_by_header(bed: &TestBed) {
         ("https://shop.example/", &["X-Odd: } 'a' %[src]"], "shop"),
         // If several services match, the first in the configuration wins.
         ("https://shop.example/", &["X-Odd: } 'a' %[src] \"b\"", "X-Beta: a"], "beta"),
-        // A longer path match takes precedence over a header match, provided that the request meets
-        // the other conditions of that service.
+        // A longer path match takes precedence over a header match. The request must still meet all
+        // other conditions of the service with the longer path.
         ("https://shop.example/api/v2/a", &["X-Version: 3"], "api2"),
         ("https://shop.example/api/v2/a", &["X-Version: 1", "X-Version: 2"], "api2"),
         ("https://shop.example/api/v2/a", &["X-Version: 1", "X-Beta: a"], "api"),

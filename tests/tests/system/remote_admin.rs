@@ -19,8 +19,8 @@ use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_chec
 
 const ADMIN_API_PORT: u16 = 7801;
 const PEER_PORT: u16 = 7800;
-/// The number of idle connections that the test opens. They may delay another client by at most
-/// [`MAX_CLIENT_DELAY`], which is shorter than the TLS handshake timeout.
+/// The number of idle connections that the test opens. These connections may delay another client
+/// by at most [`MAX_CLIENT_DELAY`]. That limit is shorter than the TLS handshake timeout.
 const IDLE_CONNECTION_COUNT: usize = 161;
 const MAX_CLIENT_DELAY: Duration = Duration::from_secs(4);
 

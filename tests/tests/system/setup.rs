@@ -82,8 +82,8 @@ fn set_up_all_machines() -> (TestBed, String) {
     run_setup(&bed, "lb2", "lb2", &["--join", &balancer, "--interface", &interface])
         .require_success("setup")
         .unwrap();
-    // Without `--role`, the join code gets the role that `komainu setup` on the first machine
-    // specified for this node.
+    // The `komainu setup` command on the first machine has already specified this node's role.
+    // Without `--role`, the join code gets that role.
     let witness: serde_json::Value =
         bed.cluster.run_cli_and_parse_json("lb1", &["node", "invite", "3"]).unwrap();
     assert_eq!(witness["role"], "witness");
@@ -119,8 +119,8 @@ fn one_command_per_machine_sets_up_a_pair_with_a_witness() {
     }
 }
 
-/// Regression test: requesting a join code for a node already added by `node join` failed with the
-/// advice to run `node join`.
+/// Regression test: `node join` had already added a node. A request for that node's join code then
+/// failed, and the error advised running `node join`.
 #[test]
 fn witness_can_be_added_later_with_a_join_code() {
     let (mut bed, interface, balancer) = set_up_first_machine(&[("--peer", "lb2")]);
@@ -284,8 +284,9 @@ fn new_machine_replaces_a_dead_node_without_an_outage() {
     replace_lb2(&mut bed);
 }
 
-/// The survivor of a pair runs in standalone mode, so the dead node is still a cluster member but
-/// is no longer in the Raft configuration. It must be replaceable in that state too.
+/// The survivor of a pair runs in standalone mode. The dead node is then still a cluster member,
+/// but the Raft configuration no longer contains it. Replacing the dead node must work in that
+/// state too.
 #[test]
 fn new_machine_replaces_a_dead_node_in_a_pair() {
     let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };

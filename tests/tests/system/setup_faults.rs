@@ -102,8 +102,8 @@ fn failed_setup_gives_advice_and_leaves_no_files() {
     assert!(output.stderr.contains("does not know this code"), "{output:?}");
     let newest = create_join_code(&bed, "2", "balancer");
     let join = ["--join", &newest, "--interface", &interface];
-    // Joining must fail if the machine still has files from an earlier setup as a separate cluster.
-    // Its old CA would lock out this cluster's administrators.
+    // An earlier setup has made this machine a separate cluster. Joining must fail while files from
+    // that setup remain. The old CA would lock out the administrators of the joined cluster.
     run_setup(&bed, "lb2", "lb2", &["--interface", &interface]).require_success("setup").unwrap();
     std::fs::remove_file(bed.cluster.node_file_path("lb2")).unwrap();
     let others = ["/cluster.key", "/tls/node-lb2.crt", "/tls/node-lb2.key", "/tls/ca.crt", "/tls/ca.key"];
@@ -161,8 +161,9 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     assert_eq!(own.len(), later.len());
     let other = dir.join("later-komainu");
     let pattern = format!("s/{}/{later}/g", own.replace('.', "\\."));
-    // Write the file in a child process. If this process had it open for writing, a child of a
-    // parallel test could inherit the descriptor and block its execution.
+    // Let a child process write the new binary. If the test process opened the file for writing, a
+    // parallel test's child could inherit the descriptor. The kernel would then refuse to execute
+    // the binary.
     let mut sed = Command::new("sh");
     sed.env("LC_ALL", "C")
         .args(["-c", "sed \"$0\" \"$1\" > \"$2\"", &pattern])

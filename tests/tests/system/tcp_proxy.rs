@@ -20,7 +20,8 @@ use self::greeting_server::GreetingServers;
 /// The host name in the cluster's certificate.
 const CERTIFICATE_HOST_NAME: &str = "mail.example";
 
-/// A running cluster with a server on each backend host that sends a greeting line and then echoes.
+/// A running cluster and its test servers. Each backend host runs a server that sends a greeting
+/// line and then echoes.
 struct Fixture {
     test_bed: TestBed,
     greeting_servers: GreetingServers,

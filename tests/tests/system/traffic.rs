@@ -77,9 +77,9 @@ pub(crate) fn with_lenient_health_checks(mut document: ClusterConfigBuilder) -> 
     document
 }
 
-/// Sends requests from `client` to the HTTP service at the address `at` until `count` different
-/// backends have responded. This wait is needed because the owner still rejects clients for a
-/// moment after `status` shows the backends as up.
+/// Sends requests from `client` to the HTTP service at the address `at`, until `count` different
+/// backends have responded. Tests need this wait because `status` shows the backends as up slightly
+/// before the owner accepts clients.
 pub(crate) fn wait_for_backends(client: &Host, at: SocketAddr, count: usize) {
     let mut seen = BTreeSet::new();
     wait_for(&format!("{count} backends to respond at {at}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -139,7 +139,7 @@ pub(crate) fn start_all_modes_cluster() -> TestBed {
 
 /// Sends large UDP datagrams, each in three IP fragments, to the echo service at the address `at`.
 /// Asserts that at least 90 % are answered. Only one datagram is in flight at a time, because a
-/// socket buffer holds only about 30 and would overflow if its reader stalled.
+/// stalled reader's socket buffer would overflow after about 30.
 pub(crate) fn assert_fragmented_datagrams_are_answered(client: &Host, at: SocketAddr, flows: u8) {
     const DATAGRAM_COUNT: u8 = 60;
     const DATAGRAM_LEN: usize = 4000;
@@ -250,8 +250,8 @@ fn fragmented_datagrams_are_answered_in_every_mode() {
         }
     }
 
-    // Regression test: backends use a VIP on their network as their gateway. Packets that the
-    // balancer did not route for them were dropped without incrementing a drop counter.
+    // Regression test: backends use a VIP on their network as their gateway. When the balancer did
+    // not route a backend's packet, it dropped the packet without incrementing a drop counter.
     let (server, owner) = (bed.host("bi1"), bed.wait_for_owner());
     for client in [bed.client().ipv4_address(SERVICE_SEGMENT), bed.client().ipv6_address(SERVICE_SEGMENT)] {
         let any: IpAddr =

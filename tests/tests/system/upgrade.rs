@@ -26,9 +26,9 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     let at = |name: &str| plan.find(&format!("  {name} ")).unwrap_or_else(|| panic!("{name}: {plan}"));
     assert!(at(&bed.other_balancer(&owner)) < at(&owner) && at(&owner) < at("wit"), "{plan}");
 
-    // `upgrade --check` warns about a downgrade only if the previous release cannot read a setting
-    // in use. That release can read certificate revocations and the setting `expected_backends`,
-    // but not the setting `track`.
+    // `upgrade --check` warns about a downgrade only if the configuration uses a setting that the
+    // previous release cannot read. That release can read certificate revocations and the setting
+    // `expected_backends`. It cannot read the setting `track`.
     assert!(!plan.contains("downgrade is not possible"), "{plan}");
     let check_plan = |bed: &TestBed| {
         wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {

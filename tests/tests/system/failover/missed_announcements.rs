@@ -9,8 +9,8 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, udp_echo_address, vip};
 
-/// The approximate time from a failover to the start of a long gap in the new owner's VIP
-/// announcements (gratuitous ARP). The owner announces at 12.1 s, and not again until 20.9 s.
+/// The approximate delay after a failover until the new owner's VIP announcements (gratuitous ARP)
+/// pause for a long time. The owner announces at 12.1 s, and not again until 20.9 s.
 const TIME_UNTIL_VIP_ANNOUNCEMENT_GAP: Duration = Duration::from_secs(12);
 /// Time limit for recovery. It ends well before the next scheduled announcement.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(4);

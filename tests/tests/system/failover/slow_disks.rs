@@ -7,8 +7,8 @@ use komainu_lab::topology::StandardTopology;
 use komainu_tests::chaos::preload::{FSYNC_DELAY_FILE, PreloadLibrary};
 use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config};
 
-/// The delay added to each `fsync`. A Raft log write needs two syncs, so it is still in progress
-/// when the leader repeats its proposal after one second.
+/// The delay added to each `fsync`. The leader repeats its proposal after one second. A Raft log
+/// write needs two syncs, so the write is still in progress at that time.
 const FSYNC_DELAY_MS: u32 = 600;
 /// Time limit for the failover. It allows for three consecutive disk writes, each of which may wait
 /// for a write in progress.

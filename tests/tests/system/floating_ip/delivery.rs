@@ -126,9 +126,9 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
     assert_interface_faults_are_handled(&bed, &owner);
 }
 
-/// Checks three interface faults. The owner must repair its TUN device if the device is down. It
-/// must give up the VIP group if the device is deleted. A balancer that lacks the VIP's subnet must
-/// not be ready.
+/// Checks three interface faults. If the TUN device is down, the owner must bring it up again. If
+/// the device is deleted, the owner must give up the VIP group. A balancer without the VIP's subnet
+/// must not be ready.
 fn assert_interface_faults_are_handled(bed: &TestBed, owner: &str) {
     let run_ip = |args: &str| {
         let output =
@@ -162,8 +162,8 @@ fn assert_interface_faults_are_handled(bed: &TestBed, owner: &str) {
     wait_until_served(bed, "client", &standby, &vips());
 }
 
-/// Blocks the DNS port of the VIP with a firewall rule on the owner. Asserts that the standby's
-/// probe of the VIP detects the block, which the owner's local health check misses.
+/// Blocks the DNS port of the VIP with a firewall rule on the owner. The owner's local health check
+/// misses this block. Asserts that the standby's VIP probe detects it.
 fn assert_blocked_port_is_reported(bed: &TestBed, owner: &str) {
     let standby = bed.host(&bed.other_balancer(owner)).ipv4_address(SERVICE_SEGMENT);
     wait_for_log_entry(bed, owner, "dnsmasq", &format!(" example.com from {standby}"));

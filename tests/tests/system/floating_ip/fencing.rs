@@ -116,8 +116,8 @@ pub fn node_without_a_lease_is_fenced() {
     }
 }
 
-/// Adds an nftables SNAT rule on the service interface. It rewrites the source address of outgoing
-/// packets from the node's cluster network address to the VIP.
+/// Adds an nftables SNAT rule for outgoing packets on the service interface. The rule matches the
+/// node's cluster network address as the source, and replaces it with the VIP.
 fn add_snat_to_vip_rules(node: &Host) {
     let interface = &node.interface_on_segment(SERVICE_SEGMENT).name;
     for (family, ip) in ["ip", "ip6"].into_iter().zip(vips()) {

@@ -53,8 +53,8 @@ pub fn vips() -> [IpAddr; 2] {
     [vip(0), vip(1)]
 }
 
-/// Applies a cluster configuration without services. Its only VIP group has the IPv4 and IPv6 VIPs,
-/// and the additional TOML settings in `keys`.
+/// Applies a cluster configuration with one VIP group and no services. The group has the IPv4 and
+/// IPv6 VIPs. `keys` holds additional TOML settings for the group.
 pub fn apply_vip_group_config(bed: &TestBed, keys: &str) {
     let group = Group {
         name: GROUP_NAME.to_owned(),
@@ -122,8 +122,8 @@ pub fn wait_for_http(bed: &TestBed, client: &str, target: SocketAddr, path: &str
     .unwrap()
 }
 
-/// Waits until nginx and dnsmasq on `owner` answer `client` at each of `addresses`, over TCP and
-/// UDP, and have logged the client's address.
+/// Waits until nginx and dnsmasq on `owner` serve `client` at each of `addresses`. DNS is checked
+/// over both TCP and UDP. Both programs must also log the client's address.
 pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[IpAddr]) {
     static REQUEST_NUMBER: AtomicU32 = AtomicU32::new(0);
     let new_label = || format!("request{}x", REQUEST_NUMBER.fetch_add(1, Ordering::Relaxed));

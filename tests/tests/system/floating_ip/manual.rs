@@ -89,8 +89,8 @@ fn install_scripts(bed: &TestBed, node: &str, dir: &Path) {
     bed.cluster.append_node_config(node, &sections).unwrap();
 }
 
-/// Returns a fenced code block from the Markdown `page`. It counts the blocks in `language` after
-/// `heading`, and `index` selects one of them, starting at 0.
+/// Returns a fenced code block from the Markdown `page`. Only blocks that follow `heading` and use
+/// `language` are counted. `index` selects one of these blocks, starting at 0.
 fn code_block<'a>(page: &'a str, heading: &str, language: &str, index: usize) -> &'a str {
     let (_, section) = page.split_once(heading).unwrap_or_else(|| panic!("the page lacks \"{heading}\""));
     let rest = section.split(format!("```{language}\n").as_str()).nth(index + 1).unwrap();

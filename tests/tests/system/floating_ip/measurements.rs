@@ -124,8 +124,8 @@ fn start_vip_monitor(lab: &Lab) -> VipMonitor {
     monitor
 }
 
-/// Waits for [`FAULT_DURATION`], and returns the time from the first ARP message of the new owner
-/// to the last ARP message of `old_owner`.
+/// Waits for [`FAULT_DURATION`], and returns how long the split brain lasted. That period starts
+/// with the new owner's first ARP message and ends with the last one from `old_owner`.
 fn measure_split_brain_time(monitor: VipMonitor, old_owner: &str) -> Duration {
     sleep(FAULT_DURATION);
     let log = monitor.stop();

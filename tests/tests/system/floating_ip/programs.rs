@@ -24,8 +24,8 @@ pub fn log_path(lab: &Lab, node: &str, program: &str) -> PathBuf {
     lab.dir().join(node).join(format!("{program}.log"))
 }
 
-/// Starts nginx on port 80 of `addresses`. It names its node in the header `X-Backend`, and logs
-/// the client's address, its own address and the path of each request.
+/// Starts nginx on port 80 of `addresses`. Each response names the node in the header `X-Backend`.
+/// The access log records the client address, the server address and the path.
 pub fn start_nginx(lab: &Lab, node: &str, addresses: &[IpAddr]) -> Process {
     let (dir, log) = (lab.dir().join(node), log_path(lab, node, "nginx"));
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]

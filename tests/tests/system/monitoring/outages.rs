@@ -15,8 +15,7 @@ use crate::alerts::{WEBHOOK_PORT, start_webhook_receiver};
 /// alert.
 const MAINTENANCE_TIME: Duration = Duration::from_secs(10);
 /// The duration of a short outage, which ends before a warning would raise an alert. Alert
-/// conditions are polled every 2 s, and the outage spans two polls even if a stall delays one of
-/// them.
+/// conditions are polled every 2 s. The outage spans two polls even if a stall delays one of them.
 const SHORT_OUTAGE_TIME: Duration = Duration::from_secs(5);
 /// The duration of an outage that must be recorded. Nodes check for outages once per second.
 const RECORDED_OUTAGE_DURATION: Duration = Duration::from_secs(4);
@@ -75,8 +74,8 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
     assert_eq!(alerts.iter().find(is_planned), None, "{alerts:#?}");
 }
 
-/// Returns the number of past outages in the report of `node` in which the VIP group had no owner
-/// because the cluster had lost its quorum.
+/// Returns how often the VIP group had no owner because the cluster had lost its quorum. The count
+/// comes from the report of `node` and excludes an ongoing outage.
 fn count_ownerless_periods(bed: &TestBed, node: &str) -> usize {
     let report: Value = bed.cluster.run_cli_and_parse_json(node, &["report"]).unwrap();
     let is_over = |period: &&Value| period["until_unix_ms"].is_u64();
@@ -127,8 +126,8 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     let standby = bed.other_balancer(&owner);
     isolate_nodes(&bed, &[&standby, "wit"], &owner);
     wait_for_ownerless_periods(&bed, 1);
-    // `komainu report` must compute the downtime from the recorded outage. There are no probe
-    // results to use, because no node probes the VIPs of a group without an owner.
+    // `komainu report` must compute the downtime from the recorded outage. No probe results exist
+    // for this period, because nodes probe a group's VIPs only while the group has an owner.
     let report: Value = bed.cluster.run_cli_and_parse_json(&owner, &["report", "--service", "web"]).unwrap();
     assert!(report["services"][0]["traffic"]["unanswered_ms"].as_u64() >= Some(1000), "{report}");
     let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;

@@ -42,9 +42,8 @@ pub struct SimulatedCloud {
 
 #[derive(Default)]
 struct CloudState {
-    /// The hosts that send traffic to the addresses that the cloud API can move. The simulation
-    /// updates their neighbour entries, so that each address resolves to the balancer that it is
-    /// assigned to.
+    /// The hosts that send traffic to the movable addresses. The simulation updates the neighbour
+    /// entries of these hosts. Each address then resolves to its assigned balancer.
     hosts_with_managed_neighbour_entries: Vec<Host>,
     /// The balancers, by name.
     balancers: BTreeMap<String, Balancer>,

@@ -209,8 +209,8 @@ impl HealthCheckFixture {
         self.wait_for_results(cases);
     }
 
-    /// Waits until the service of each test case has its expected health check result. A timeout
-    /// lists every case whose result differs.
+    /// Waits until the service of each test case has its expected health check result. If the wait
+    /// times out, the error lists every case with a wrong result.
     pub(super) fn wait_for_results(&self, cases: &[HealthCheckCase]) {
         let owner = self.test_bed.wait_for_owner();
         let verified = wait_for("the expected check results", WAIT_TIMEOUT, || {

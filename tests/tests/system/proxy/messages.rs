@@ -21,8 +21,9 @@ const LARGE_RESPONSE_PORT: u16 = 9303;
 const PLAIN_HTTP_PORTS: [u16; 3] = [8081, 8082, 8083];
 /// The size of the response from [`LARGE_RESPONSE_PORT`]. It exceeds all buffers on the path.
 const LARGE_RESPONSE_LEN: usize = 48 << 20;
-/// The client timeout (`client_ms`) of the last service in [`PLAIN_HTTP_PORTS`], and the minimum
-/// time for which the test client stops reading the response.
+/// Two durations for the client timeout test. The first is the `client_ms` of the last service in
+/// [`PLAIN_HTTP_PORTS`]. The second is how long, at least, the test client pauses while reading the
+/// response.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
 const CLIENT_READ_PAUSE: Duration = Duration::from_millis(1500);
 /// How long Linux may delay a small TCP write. The streaming backend sends its messages at a longer
@@ -282,9 +283,9 @@ fn small_messages_are_not_delayed(bed: &TestBed) {
     assert!(late[MIN_UNDELAYED_MESSAGES - 1] < SMALL_WRITE_DELAY, "{late:?}");
 }
 
-/// Tests the client timeout with two clients that pause reading a large response. The callback
-/// `meanwhile` runs during the pause, because the download afterwards keeps the data path busy and
-/// would delay other requests.
+/// Tests the client timeout with two clients that pause before they read a large response. The
+/// callback `meanwhile` runs during the pause. Afterwards, the downloads keep the data path busy
+/// and would delay other requests.
 fn client_timeout_limits_how_long_a_client_may_pause(bed: &TestBed, meanwhile: impl FnOnce()) {
     let mut streams = [PLAIN_HTTP_PORTS[1], PLAIN_HTTP_PORTS[2]].map(|port| send_plain_request(bed, port));
     let paused = Instant::now();

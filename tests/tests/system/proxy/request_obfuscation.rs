@@ -35,8 +35,8 @@ const PROTECTED_PAGE_BODY: &str = "SECRET-PAGE";
 const SHOP_PAGE_BODY: &str = "SHOP-PAGE";
 /// A forged value for headers that the proxy must always strip from client requests.
 const FORGED_IDENTITY_HEADER_VALUE: &str = "forged-identity";
-/// A forged value for headers that the proxy must strip from client requests on hosts that require
-/// a login.
+/// A forged value for login headers. The proxy must strip these headers from a client request if
+/// the host requires a login.
 const FORGED_LOGIN_HEADER_VALUE: &str = "forged-login";
 const IDENTITY_HEADERS: [(&str, &str); 10] = [
     ("x-forwarded-user", FORGED_IDENTITY_HEADER_VALUE),
@@ -287,8 +287,8 @@ fn exchange_http2(
     }
 }
 
-/// Starts nginx and Apache with the same three sites. Both copy the identity headers that they
-/// receive into the response, and both accept much longer request lines than by default.
+/// Starts nginx and Apache with the same three sites. Both servers echo the request's identity
+/// headers in the response. Both also accept much longer request lines than by default.
 fn start_web_servers(bed: &TestBed) -> [Process; 2] {
     let (lab, be1) = (&bed.cluster.lab, bed.host("be1"));
     let dir = lab.dir().join("web");

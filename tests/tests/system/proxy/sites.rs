@@ -32,8 +32,8 @@ const SITE_HOST_NAMES: [&str; 12] = [
     "old.example.com",
     "raw.example.com",
 ];
-/// The backends in the examples, as the last octet of the address and the port. In the test they
-/// all run on `be1`, at the port returned by [`backend_port`].
+/// The backends in the manual's examples. Each entry holds the last octet of the address, and the
+/// port. In the test, all backends run on `be1`, and [`backend_port`] returns their ports.
 const EXAMPLE_BACKEND_ADDRESSES: [(u16, u16); 11] = [
     (11, 8080),
     (12, 8080),

@@ -116,8 +116,8 @@ fn expect_requests_to_succeed(
     }
 }
 
-/// Waits until the client has failed for [`FAULT_REPORT_DEADLINE`], and checks that no node reports the
-/// cluster as healthy.
+/// Waits until client requests have been failing for [`FAULT_REPORT_DEADLINE`]. Then checks that no
+/// node reports the cluster as healthy.
 fn expect_warnings(site: &ReadinessFixture, observers: &[String]) -> Result<String, String> {
     let fails = || site.send_client_requests().err().ok_or_else(|| "the client is served".to_owned());
     wait_for("the fault to reach the client", CLUSTER_STATE_WAIT_TIMEOUT, fails)

@@ -36,7 +36,8 @@ use crate::floating_ip::programs::{WILDCARD_ADDRESSES, start_nginx};
 pub const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 const INSIDE_BACKEND_NAMES: [&str; 2] = ["bi1", "bi2"];
 pub const SERVICE_NETWORK_BACKEND_NAMES: [&str; 2] = ["be1", "be2"];
-/// How long the client waits for one response. It is shorter than the retransmission of a SYN.
+/// How long the client waits for one response. The timeout expires before the kernel would
+/// retransmit a SYN.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long the client waits for one response on a machine that may be overloaded.
 const GENEROUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,7 +63,7 @@ pub struct ReadinessFixture {
     deadline_strictness: DeadlineStrictness,
 }
 
-/// Returns the IPv4 and IPv6 addresses that end in `host` in the subnet of the second balancer.
+/// Returns the IPv4 and IPv6 addresses of host number `host` in the second balancer's subnet.
 fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
     [[10, 30, 0, host].into(), Ipv6Addr::new(0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()).into()]
 }
@@ -347,8 +348,8 @@ impl ReadinessFixture {
         String::from_utf8(self.test_bed.host(host).run_in_namespace(|| ip.output()).unwrap().stdout).unwrap()
     }
 
-    /// Returns whether the balancer `node` has the VIP in the kernel routing table that its routing
-    /// daemon reads.
+    /// Returns whether the balancer `node` has a route for the VIP. Only the kernel routing table
+    /// that the routing daemon reads is checked.
     pub fn has_route(&self, node: &str) -> bool {
         self.run_ip_command(node, "route show table 177")
             .lines()

@@ -158,8 +158,8 @@ impl RecipeLab {
         connect_from_host(self.test_bed.client(), (self.host_ipv4_address(host), port).into())
     }
 
-    /// Starts the nodes, and applies the VIP group from the recipes page with the services of the
-    /// section `heading`.
+    /// Starts the nodes and applies a configuration from the recipes page. The configuration
+    /// combines the page's VIP group with the services of the section `heading`.
     pub(super) fn apply_recipe(&mut self, heading: &str) {
         let cluster = &mut self.test_bed.cluster;
         cluster.start_all().unwrap();

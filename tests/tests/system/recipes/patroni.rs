@@ -101,8 +101,9 @@ fn assert_lock_is_released_after_a_partition(lab: &RecipeLab) {
     assert!(delay <= MAX_LOCK_RELEASE_TIME, "the lock was released {delay:?} after the partition ended");
 }
 
-/// Locks a row in an idle transaction through the VIP. Also returns a thread that waits for the
-/// same row on a direct connection, and whose result is the time at which it got the lock.
+/// Locks a row in an idle transaction through the VIP, and returns that session. Also returns a
+/// thread that waits for the same row on a direct connection. The thread's result is the time at
+/// which it got the lock.
 fn hold_lock(lab: &RecipeLab) -> (PostgresSession, JoinHandle<Instant>) {
     let mut holder = primary_session(lab);
     holder.query(&format!("BEGIN; {UPDATE_SQL}")).unwrap();

@@ -20,8 +20,8 @@ const POOL_SERVICE_PORT: u16 = 25;
 const KEEP_CONNECTIONS_PORT: u16 = 26;
 const ACTIVE_BACKUP_PORT: u16 = 27;
 const HTTP_SERVICE_PORT: u16 = 80;
-/// How long the test pauses a replaced HAProxy process. This is longer than the runtime API
-/// timeout, and much shorter than the time after which a replaced process is killed.
+/// How long the test pauses a replaced HAProxy process. The pause is longer than the runtime API
+/// timeout. It is much shorter than the deadline for killing a replaced process.
 const HAPROXY_PAUSE_DURATION: Duration = Duration::from_secs(3);
 
 fn build_test_services(lab: &Lab) -> Vec<Service> {
@@ -143,8 +143,8 @@ fn old_haproxy_gets_backend_updates_after_a_pause(fixture: &mut Fixture) {
     wait_until("new connections to avoid be2", || {
         (0..4).all(|_| fetch_greeting(bed, POOL_SERVICE_PORT).is_ok_and(|name| name == "be1"))
     });
-    // Enable the backend before the paused HAProxy process resumes. This tests that the daemon
-    // repeats the command that HAProxy missed while paused, because nothing else would close the
+    // Enable the backend before the paused HAProxy process resumes. HAProxy has missed a command
+    // during the pause, and the daemon must repeat that command. Nothing else would close the
     // connection.
     run("enable", "pool/be2");
     std::thread::sleep(HAPROXY_PAUSE_DURATION.saturating_sub(stopped.elapsed()));
