@@ -36,8 +36,8 @@ impl DataPathKind {
     }
 }
 
-/// Reports that the kernel's IP forwarding sends a second copy of each packet that the data path
-/// forwards.
+/// A warning about duplicate packets. The data path forwards each packet, and the kernel's IP
+/// forwarding sends a second copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DuplicateKernelForwarding {
     /// The sysctl that enables IP forwarding.
@@ -78,9 +78,9 @@ pub trait PacketDataPath: Send + Sync {
     /// ([`crate::announce::MIN_ANNOUNCE_INTERVAL`]) or the lease does not allow it. Never blocks.
     fn repeat_announcement(&self, _group: u32) {}
 
-    /// Returns whether this node has dropped packets for the VIP group since the last call because
-    /// it does not hold the lease. Such packets show that their sender has missed the owner's ARP
-    /// or neighbour announcements.
+    /// Returns whether packets for the VIP group have been dropped for lack of a lease since the
+    /// last call. Such packets show that their sender has missed the owner's ARP or neighbour
+    /// announcements.
     fn take_misdirected_traffic_flag(&self, _group: u32) -> bool {
         false
     }
@@ -137,8 +137,8 @@ pub trait PacketDataPath: Send + Sync {
         None
     }
 
-    /// Returns the reason why the groups with local delivery cannot be served, or `None` if they
-    /// can or there are none.
+    /// Returns the reason why local delivery does not work. Returns `None` if it works or if no VIP
+    /// group uses it.
     fn local_delivery_failure(&self) -> Option<String> {
         None
     }
@@ -185,9 +185,9 @@ pub trait FlowSynchronisation: Send + Sync {
     /// Returns the queue of changes to this node's flows. It must have only one consumer.
     fn updates(&self) -> &FlowUpdateReceiver;
 
-    /// Returns a batch of the flows of `groups` that other nodes should have, starting at table
-    /// position `from` (initially 0). Also returns the position to continue from, or `None` at the
-    /// end. Changes during the scan are reported as updates.
+    /// Returns a batch of the flows in `groups` that need to be synchronised, and the next table
+    /// position (`None` at the end). The scan starts at the position `from`, which is initially 0.
+    /// Changes during the scan are reported as updates.
     fn export_flows(&self, groups: Arc<[u32]>, from: usize) -> Option<(Vec<FlowRecord>, Option<usize>)>;
 
     /// Applies at most [`MAX_FLOW_UPDATES_PER_BATCH`] updates from another node. `sync_round` is a

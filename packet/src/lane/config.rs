@@ -8,8 +8,8 @@ use crate::engine::{DEFAULT_MAX_FLOWS, DEFAULT_NEW_FLOWS_PER_SECOND};
 use crate::plan::Protocol;
 use crate::port::Port;
 
-/// Default number of receive ring slots per interface, which take 8 MB on `tc` and 34 MB on the
-/// other data paths. At 200,000 frames per second, the ring covers a 2.5 ms pause of the engine
+/// Default number of receive ring slots per interface. These slots take 8 MB on `tc` and 34 MB on
+/// the other data paths. At 200,000 frames per second, the ring covers a 2.5 ms pause of the engine
 /// thread.
 pub const DEFAULT_RING_SLOTS: usize = 4 * ring::SLOTS_PER_BLOCK;
 
@@ -30,9 +30,9 @@ pub struct AfPacketConfig {
     /// The number of slots in each receive ring. It is rounded up to whole ring blocks. A block has
     /// 508 slots with the `tc` data path, and otherwise 127.
     pub ring_slots: usize,
-    /// Whether to start even if an interface is missing, and to use the interface once it appears.
-    /// This is set for a node that has run before, because the cluster needs that node's vote for
-    /// its quorum.
+    /// Whether the data path starts even if an interface is missing. The interface is then used
+    /// once it appears. This is set if the node has run before, because the cluster needs the
+    /// node's vote for quorum.
     pub allow_missing_interfaces: bool,
     /// The maximum interval between two announcements of an address.
     pub announce_interval: Duration,

@@ -62,7 +62,8 @@ pub fn bind(fd: BorrowedFd<'_>, ifindex: u32) -> io::Result<()> {
 pub fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
     loop {
         match recv(fd.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC) {
-            // The kernel reports once that the interface went down, and leaves the frame queued.
+            // If the interface went down, the kernel returns `ENETDOWN` once and leaves the frame
+            // queued.
             Err(Errno::ENETDOWN | Errno::EINTR) => {}
             result => return result.map_err(io::Error::from),
         }
@@ -110,8 +111,8 @@ pub fn attach_filter(fd: BorrowedFd<'_>, program: &mut [libc::sock_filter]) -> i
     set_socket_option(fd, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &head)
 }
 
-/// Returns the number of frames that the socket has seen and the number that it has dropped since
-/// the last call. The kernel resets both counters (`PACKET_STATISTICS` in packet(7)).
+/// Returns how many frames the socket has seen and dropped since the last call. The kernel resets
+/// both counters (`PACKET_STATISTICS` in packet(7)).
 ///
 /// # Errors
 /// getsockopt(2) failed.
@@ -153,9 +154,9 @@ pub fn take_error(fd: BorrowedFd<'_>) -> Option<io::Error> {
     }
 }
 
-/// Excludes a mapping from child processes, so that fork(2) does not copy its page tables. While a
-/// fork copies page tables, every thread that touches a new page blocks, including the thread that
-/// renews leases.
+/// Excludes a mapping from child processes, so that fork(2) does not copy its page tables. During
+/// such a copy, a thread blocks as soon as it touches a new page. This would also stall the thread
+/// that renews leases.
 pub fn exclude_from_fork(base: NonNull<u8>, len: usize) {
     // SAFETY: the caller has mapped this range, and the advice changes nothing in this process. If
     // the call fails, forks merely keep copying the mapping.

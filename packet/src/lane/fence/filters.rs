@@ -12,7 +12,8 @@ use crate::netlink::{self, NetworkSnapshot};
 /// The index of the loopback interface in every network namespace.
 const LOOPBACK_IFINDEX: u32 = 1;
 
-/// The interfaces that need the tc filters that block a VIP's traffic without a lease.
+/// Selects the interfaces that need VIP fencing filters. These tc filters block a VIP's traffic
+/// unless this node holds the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FencedInterfaces {
     Nowhere,
@@ -29,14 +30,14 @@ pub(super) struct AttachedFenceFilters {
     /// The optional tc filters that the kernel refused to attach. They are remembered so that each
     /// failure is logged only once.
     hooks_rejected_by_kernel: BTreeSet<(u32, EntryPoint)>,
-    /// Whether the tc filters that a previous daemon process left on the interfaces have been
-    /// replaced or removed.
+    /// A previous daemon process may have left tc filters on the interfaces. This flag is set once
+    /// they have been replaced or removed.
     has_removed_leftover_filters: bool,
 }
 
 impl AttachedFenceFilters {
-    /// Attaches the tc filters that fence the VIPs to the interfaces that `scope` selects, and
-    /// detaches the filters that are no longer needed.
+    /// Attaches the VIP fencing tc filters to the interfaces in `scope`. Detaches the filters that
+    /// are no longer needed.
     pub(super) fn reconcile_attachments(
         &mut self,
         program: Option<&FenceProgram>,

@@ -1,5 +1,5 @@
-//! Stores the leases of the `af_packet` data path in a BPF map. The tc eBPF programs that block a
-//! VIP's traffic without a lease read this map.
+//! Stores the leases of the `af_packet` data path in a BPF map. The VIP fencing programs (tc eBPF)
+//! read this map. They block a VIP's traffic unless this node holds the lease.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

@@ -49,9 +49,9 @@ pub(super) fn address_policies(
 }
 
 impl VipLocalDeliveryPolicy {
-    /// Builds the BPF map value that lists which ports of a VIP are delivered to the host. Ports of
-    /// load-balanced services are never delivered. A port on which the daemon listens is delivered
-    /// only if the configuration names it individually, not as part of a range.
+    /// Builds the BPF map value that lists a VIP's locally delivered ports. Ports of load-balanced
+    /// services are never delivered. The daemon's own listening ports are delivered only if the
+    /// configuration names them individually, not as part of a range.
     pub(super) fn to_map_value(&self) -> Box<FencedVip> {
         let mut rules = Box::new(FencedVip::zeroed());
         rules.group = self.group;

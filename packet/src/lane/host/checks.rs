@@ -1,6 +1,5 @@
-//! Health checks for backends in mode `tunnel`. A check takes the same path as client traffic: it
-//! is addressed to the VIP and encapsulated, but it is always sent to the one backend that is being
-//! checked.
+//! Health checks for backends in mode `tunnel`. Like client traffic, a check is addressed to the
+//! VIP and encapsulated. Unlike client traffic, it always goes to one specific backend.
 //!
 //! A check's socket has the firewall mark [`HEALTH_CHECK_FWMARK`]. The kernel therefore routes its
 //! packets into the host's TUN device ([`super::routes`]), even while another node owns the VIP.

@@ -11,14 +11,13 @@ use crate::lane::fence::LocalVipFence;
 use crate::netlink::{HostRoutes, NetworkSnapshot};
 use crate::plan::ForwardingPlan;
 
-/// The VIPs that are assigned to the host, and the tc filters that block them without a lease. This
-/// is shared between the thread that installs the configuration and the thread that reacts to lease
-/// changes.
+/// The VIPs that are assigned to the host, and their fencing tc filters. Two threads share this
+/// value. One installs the configuration, and the other reacts to lease changes.
 #[derive(Debug)]
 pub(crate) struct LocalAddresses {
     state: Mutex<LocalAddressState>,
-    /// Whether clients on this machine can use the HTTP proxy. That requires the proxy's replies to
-    /// them to pass through the packet engine.
+    /// Whether clients on this machine can use the HTTP proxy. They can use it only if the proxy's
+    /// replies pass through the packet engine.
     is_proxy_return_path_working: AtomicBool,
     /// The reason why local delivery does not work.
     local_delivery_error: Mutex<Option<String>>,
@@ -32,10 +31,10 @@ struct LocalAddressState {
     planned_addresses: BTreeMap<IpAddr, u32>,
     /// The VIPs that may currently be assigned to the host.
     assigned_addresses: BTreeMap<IpAddr, u32>,
-    /// Whether a forwarding plan has been installed since the start. Until then, the tc filters
-    /// with which a previous daemon process fenced the VIPs are left in place.
+    /// Whether a forwarding plan has been installed since the start. Until then, the VIP fencing
+    /// filters of a previous daemon process stay in place.
     has_forwarding_plan: bool,
-    /// The error that prevented fencing the VIPs of the newest configuration, which are therefore
+    /// The error from fencing the newest configuration's VIPs. After such an error, these VIPs are
     /// not assigned to the host.
     plan_fencing_error: Option<String>,
 }
@@ -57,7 +56,7 @@ impl LocalAddresses {
     }
 
     /// Attaches the tc filters that fence the local VIPs of `plan`. Call this before installing
-    /// `plan`. On failure, local delivery is removed from `plan`, so that its load-balanced
+    /// `plan`. On failure, local delivery is removed from `plan`, so that the plan's load-balanced
     /// services still work.
     pub(crate) fn install_fence_for_plan(&self, plan: &mut ForwardingPlan, snapshot: &NetworkSnapshot) {
         let mut state = lock_ignoring_poison(&self.state);
@@ -75,9 +74,9 @@ impl LocalAddresses {
         lock_ignoring_poison(&self.local_delivery_error).clone_from(&state.plan_fencing_error);
     }
 
-    /// Assigns the VIPs of the groups that `is_owned` selects to the host, and removes all other
-    /// VIPs. With `repair`, it also adapts to changed interfaces, and restores addresses and
-    /// filters that another process has removed.
+    /// Assigns the VIPs of owned groups (`is_owned`) to the host, and removes all other VIPs. With
+    /// `repair`, the call also adapts to changed interfaces. It then also restores any addresses
+    /// and filters that another process has removed.
     pub(crate) fn reconcile(
         &self,
         device: &mut HostRoutes,
@@ -103,8 +102,8 @@ impl LocalAddresses {
                 planned.contains_key(&address) || assigned.contains_key(&address)
             });
             if let Err(error) = fence.reconcile_interface_filters(snapshot, true) {
-                // Remove all VIPs from the host, because without the fencing filters it could keep
-                // using them after its lease has expired.
+                // Remove all VIPs from the host. Without the fencing filters, the host could keep
+                // using a VIP after the lease has expired.
                 result = state.assign_vips_to_host(device, &BTreeMap::new()).and(Err(error));
             }
         }

@@ -6,10 +6,9 @@ use crate::plan::{Mode, Protocol};
 use crate::tables::ForwardingTables;
 use crate::wire::{self, DissectedFrame, IpInfo, NetworkLayer, bytes, icmp};
 
-/// Builds an ICMP "prohibited" frame for a packet from this host to a `nat-transparent` service.
-/// Such a connection cannot work, because the backend would respond directly to the host's address,
-/// where the kernel has no matching connection. The error makes connect(2) fail immediately instead
-/// of timing out.
+/// Builds an ICMP "prohibited" error when this host connects to a `nat-transparent` service. Such a
+/// connection cannot work: the backend would respond directly to the host, and the host's kernel
+/// has no matching connection. The error makes connect(2) fail immediately instead of timing out.
 ///
 /// The data path treats a proxied service as `nat-transparent` too. `reaches_proxy` says whether the
 /// fence passes the local proxy's replies to the engine, in which case such a connection works.

@@ -164,9 +164,9 @@ impl Drop for LocalRoutes {
 
 impl RouteThread {
     fn run(mut self) {
-        // Raise the thread's priority, because after a failover the processes on this host are
-        // unreachable until this thread has run. Ignore an error: the engine thread makes the same
-        // call and has already logged it.
+        // Raise this thread's priority. After a failover, the processes on this host are
+        // unreachable until this thread has run. Ignore any error, because the engine thread has
+        // already logged the same failure.
         let _ = crate::thread::raise_thread_priority();
         let mut addresses = Arc::default();
         let mut groups = Arc::default();
@@ -178,8 +178,9 @@ impl RouteThread {
             let snapshot = self.netlink.snapshot();
             let known =
                 Arc::clone(&self.shared_state.group_addresses.lock().unwrap_or_else(PoisonError::into_inner));
-            // Also rewrite the routes after a change of addresses or interfaces, because the kernel
-            // silently removes routes whose source address or device is gone or down.
+            // Also rewrite the routes after a change of addresses or interfaces. The kernel
+            // silently removes a route when its source address disappears, or when its device is
+            // deleted or goes down.
             let rewrite_all = rewrite_at <= now
                 || !Arc::ptr_eq(&links, &snapshot.links)
                 || !Arc::ptr_eq(&addresses, &snapshot.addresses)
@@ -221,8 +222,8 @@ impl RouteThread {
         match snapshot.links.iter().find(|link| link.index == self.tun_ifindex) {
             Some(link) if link.admin_up => self.has_seen_tun_device_up = true,
             Some(link) => {
-                // An early netlink snapshot may predate bringing the TUN device up, so a device
-                // that appears down is not always a fault.
+                // An early netlink snapshot may date from before the TUN device came up. It then
+                // shows the device as down, which is not a fault.
                 if self.host_routes.set_device_up().is_ok() && self.has_seen_tun_device_up {
                     tracing::warn!(
                         device = link.name,
@@ -235,9 +236,9 @@ impl RouteThread {
     }
 
     /// Routes tunnelled health checks into the TUN device, and switches strict reverse path filters
-    /// to loose mode. The replies arrive over the network with the VIP as their source. While this
-    /// node owns the VIP, the route to it points to the TUN device, so a strict filter would drop
-    /// the replies and all these backends would appear to be down.
+    /// to loose mode. Replies to the checks arrive over the network from the VIP, but the owner
+    /// routes the VIP to the TUN device. A strict filter would therefore drop the replies, and all
+    /// tunnel backends would appear to be down.
     fn route_tunnelled_checks(&mut self, snapshot: &NetworkSnapshot) -> std::io::Result<()> {
         self.host_routes.route_marked_packets(HEALTH_CHECK_FWMARK)?;
         for interface in self.interfaces.iter().filter(|name| netlink::has_strict_rp_filter(name)) {

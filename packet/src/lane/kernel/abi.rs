@@ -93,8 +93,9 @@ pub const SERVICE_ARRAY_LEN: u32 = 8192;
 const _: () = assert!(SERVICE_ARRAY_LEN as usize == 2 * MAX_SERVICES);
 /// The number of Maglev slots in a [`SlotLine`], which fills one cache line.
 pub const MAGLEV_SLOTS_PER_LINE: usize = 16;
-/// The maximum number of bitmaps in which the eBPF program checks a flow's hash before it searches
-/// the flow table. Each service that tracks only some of its flows uses one bitmap.
+/// The maximum number of flow filters. A flow filter is a bitmap of flow hashes, which the eBPF
+/// program checks before a flow table lookup. A service uses one filter if it tracks only some of
+/// its flows.
 pub const MAX_FLOW_FILTERS: u32 = 256;
 /// The size of one flow filter (a bitmap of flow hashes), in cache lines of type [`FilterLine`].
 pub const LINES_PER_FLOW_FILTER: u32 = 128;
@@ -165,8 +166,8 @@ plain! {
         mtu: u32,
         reserved: [u32; 3],
     }
-    /// An IP network as a prefix and a mask. They cover the whole address in IPv4, and only the
-    /// first 63 bits in IPv6. A `prefix` with bits outside `mask` matches no address.
+    /// An IP network as a prefix and a mask. Both fields cover a whole IPv4 address, but only the
+    /// first 63 bits of an IPv6 address. A `prefix` with bits outside `mask` matches no address.
     Network as network: 16 {
         mask: u64,
         prefix: u64,
@@ -205,8 +206,8 @@ plain! {
         lines: u64,
         /// Minimum age of a flow before it gets a flow cache entry.
         shortcut_delay: u64,
-        /// Maximum number of packets to closed ports that one CPU passes to user space per timer
-        /// tick.
+        /// Rate limit on packets to closed ports. Each CPU passes at most this many to user space
+        /// per timer tick.
         refusals: u64,
         /// Secret keys for hashing flow tuples.
         secrets: [u64; FLOW_HASH_KEY_COUNT],
@@ -255,8 +256,8 @@ plain! {
         last_port: [u8; 2],
         /// The service's cluster-wide ID.
         id: u32,
-        /// The idle time up to which the eBPF program may reuse a closing flow's entry for a new
-        /// SYN. After a longer idle time, user space may be about to remove the entry.
+        /// The eBPF program may reuse a closing flow's entry for a new SYN only within this idle
+        /// time. After a longer idle time, user space may be about to remove the entry.
         reopen: u64,
         /// The first SNAT address of a service with [`ENTRY_CREATES_FLOWS`].
         snat: [u8; 16],
@@ -301,8 +302,7 @@ plain! {
         /// `snat_lists_owner` equals `snat_lists_line` in the service's [`VipEntry`].
         sources: u32,
         snat_lists_owner: u32,
-        /// The number of bytes by which the MTU of the tunnel's path to this backend is smaller
-        /// than the MTU of the egress interface.
+        /// The egress interface's MTU minus the path MTU of the tunnel to this backend, in bytes.
         mtu_reduction: u32,
         /// The outer source address of packets that are encapsulated for this backend
         /// ([`Hop::with_encapsulation`]).
@@ -315,8 +315,9 @@ plain! {
         vip: [u8; 16],
         port: [u8; 2],
         reserved0: u16,
-        /// One plus the index of the bitmap that holds the hashes of the service's tracked flows. 0
-        /// means that there is no bitmap, so every packet needs a flow table lookup.
+        /// The index of the service's flow filter, plus one. The filter is a bitmap of the hashes
+        /// of tracked flows. 0 means that there is no filter, so every packet needs a flow table
+        /// lookup.
         filter: u32,
         reserved: [u32; 8],
     }
@@ -344,9 +345,9 @@ plain! {
         client_port: [u8; 2],
         reserved: u16,
     }
-    /// The record of one tracked flow in the eBPF flow table. Once the record is reachable through
-    /// the hash table, only `last_seen` and the word that holds `flags`, `progress` and `snat_port`
-    /// may change. A removed flow's record is reused only after an RCU grace period.
+    /// The record of one tracked flow in the eBPF flow table. Once the hash table refers to the
+    /// record, only two words may change: `last_seen`, and the word with `flags`, `progress` and
+    /// `snat_port`. A removed flow's record is reused only after an RCU grace period.
     FlowCell as flow: 64 {
         /// The time of the flow's last packet. If the lowest bit is set, the flow is in the flow
         /// cache, and the value is instead the time at which its cache entry expires.
@@ -433,7 +434,7 @@ plain! {
         ticks: u64,
         /// The number of frames that have used this cached clock reading.
         uses: u64,
-        /// The time, in jiffies, at which a packet to a closed port was last passed to user space.
+        /// The time, in jiffies, at which this CPU last passed a closed-port packet to user space.
         /// `refused` counts such packets within that jiffy.
         refused_at: u64,
         refused: u64,
@@ -458,9 +459,8 @@ plain! {
         abandoned_cells: u64,
         reserved: [u64; 21],
     }
-    /// Limits how many flows the eBPF program may create on one CPU, and lists the flow records
-    /// that user space has preallocated for that CPU. The counts are totals since the program was
-    /// loaded.
+    /// One CPU's quota for new flows in the eBPF program. It also lists the flow records that user
+    /// space has preallocated for that CPU. The counts are totals since the program was loaded.
     Grant as grant: 32832 {
         most: u64,
         /// The total number of flow records that user space has reserved for this CPU. They are
@@ -582,8 +582,8 @@ pub const FENCE_ADDRESSES: u32 = 1024;
 /// The number of 64-bit words in a port bitmap, which has one bit for each TCP port followed by one
 /// bit for each UDP port.
 pub const FENCE_PORT_WORDS: usize = 2048;
-/// The firewall mark of packets that the tc program on the loopback interface redirects to the
-/// user-space engine.
+/// The firewall mark of packets that are redirected from the loopback interface to the user-space
+/// engine. A tc program performs the redirect.
 pub const LOOPBACK_MARK: u32 = 0x6b6d6c6f;
 
 plain! {
@@ -634,8 +634,8 @@ pub const SERVICE_IN_PLAN: u32 = 1;
 /// Flag in [`ServiceCell::flags`]: the service has tracked flows, so its packets need a flow
 /// lookup.
 pub const SERVICE_HAS_TRACKED_FLOWS: u32 = 2;
-/// Flag in [`ServiceCell::flags`]: the eBPF flow table contains all of the service's tracked flows,
-/// so a flow that is not found there is untracked.
+/// Flag in [`ServiceCell::flags`]: the eBPF flow table contains all of the service's tracked flows.
+/// A lookup miss therefore means that the flow is untracked.
 pub const SERVICE_ALL_FLOWS_MIRRORED: u32 = 4;
 
 /// Flag in [`FlowCell::flags`]: the flow is in a steady state. A packet without SYN, FIN or RST in
@@ -653,8 +653,8 @@ pub const FLOW_VERSION_SHIFT: u32 = 3;
 pub const FLOW_EVENT_OPENED: u32 = 0;
 /// [`FlowEvent::kind`]: the state of a flow has changed.
 pub const FLOW_EVENT_CHANGED: u32 = 1;
-/// The invalid value for the index of a service, backend or flow record. A placeholder record,
-/// which only reserves a SNAT address and port, has it as both its service and its backend.
+/// The invalid index for a service, backend or flow record. A placeholder record uses this value as
+/// both its service and its backend. Such a record only reserves a SNAT address and port.
 pub const NOBODY: u32 = 0xffffffff;
 /// The eBPF program writes this marker into a preallocated flow record when inserting the flow
 /// fails. The marker overwrites the record's backend and state fields: the backend becomes
@@ -705,9 +705,9 @@ pub fn encode_plan_location(shift: u32, first: u32, seed: u32) -> u64 {
 pub const NO_PLAN: u64 = 63 | ((1 << 26) - 1) << 6;
 
 /// Encodes [`Config::index`], which tells the eBPF program where the active flow hash table is.
-/// `entry` is the table's key in the BPF map `names`. A flow's bucket number is its hash shifted
-/// right by `shift`. During a resize, `next` holds the shift of the larger table and whether new
-/// flows are inserted there.
+/// `entry` is the table's key in the BPF map `names`, and `hash >> shift` is a flow's bucket
+/// number. During a resize, `next` holds the larger table's shift and says whether new flows are
+/// inserted there.
 pub fn encode_flow_index_state(entry: u32, shift: u32, next: Option<(u32, bool)>) -> u64 {
     let next = next.map_or(0, |(shift, moves)| {
         u64::from(shift) << 16 | INDEX_GROWING | if moves { INDEX_INSERT_INTO_LARGER } else { 0 }
@@ -878,7 +878,7 @@ punts! {
     Neighbour = "neighbour",
     /// The segment is a SYN, FIN or RST that changes the state of a tracked flow.
     Segment = "segment",
-    /// The flow is not in the eBPF flow table, and either it needs tracking or the engine may
+    /// The flow is not in the eBPF flow table. Either the flow needs tracking, or the engine may
     /// already be tracking it.
     Flow = "flow",
     /// The flow is tracked, and even an ordinary packet may change its state, for example during
@@ -891,9 +891,9 @@ punts! {
     Room = "room",
     /// The eBPF program is not ready, because no forwarding plan is installed yet.
     Unready = "unready",
-    /// The eBPF program could not create or update the flow, for one of these reasons: the CPU has
-    /// used up its quota of new flows, no SNAT port is free, the flow hash table or the event ring
-    /// buffer is full, or a conflicting flow exists.
+    /// The eBPF program could not create or update the flow. The CPU may have used up its quota of
+    /// new flows, or no SNAT port is free. Other causes are a full flow hash table, a full event
+    /// ring buffer and a conflicting flow.
     Note = "note",
     /// The destination port has no service. The engine rejects the packet.
     Closed = "closed",

@@ -32,8 +32,8 @@ impl ArpNdpSuppressor {
         })
     }
 
-    /// Stops the replies for all groups, starting with the next frame. Call this only after the
-    /// process that renews the leases has died, because a renewal would undo it.
+    /// Stops the replies for all groups, starting with the next frame. A lease renewal would enable
+    /// the replies again. Call this only after the process that renews the leases has died.
     pub fn stop_replies(&self) {
         for index in 0..self.leases.len() {
             if let Some(limit) =

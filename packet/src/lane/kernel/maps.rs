@@ -57,9 +57,9 @@ const MMAP_ERROR_CONTEXT: &str = "map a BPF array into memory";
 /// and are never cached.
 const FLOW_CACHE_INSERT_DELAY: Duration = Duration::from_millis(134);
 
-/// The default limit on packets to closed ports that one CPU passes to user space per timer tick
-/// ([`Config::refusals`]). It is above the engine's own rate limit on rejections, but adds little
-/// to the load on user space.
+/// The default for [`Config::refusals`]: each CPU passes at most this many closed-port packets to
+/// user space per timer tick. The value is above the engine's own rate limit on rejections, but
+/// adds little load in user space.
 const CLOSED_PORT_PACKETS_PER_TICK: u64 = 4;
 
 /// The maps of a loaded eBPF program. All methods are thread-safe, but each piece of data must have
@@ -84,9 +84,9 @@ pub struct BpfMaps {
     /// The backends' traffic counters, indexed by CPU.
     backend_traffic: Vec<MappedArray<Traffic>>,
     untracked_flow_estimates: MappedArray<Seen>,
-    /// The estimated flow counts of the backends with an index of [`abi::INITIAL_FLOW_ESTIMATES`]
-    /// or higher. The array is allocated on demand, and the next field is the map of maps that
-    /// holds it.
+    /// The estimated flow counts for backend indexes from [`abi::INITIAL_FLOW_ESTIMATES`] upwards.
+    /// The array is allocated on demand. It is stored in the map of maps
+    /// `overflow_estimators_map_fd`.
     overflow_flow_count_estimators: OnceLock<MappedArray<Seen>>,
     overflow_estimators_map_fd: OwnedFd,
     cpu_counters: Arc<MappedArray<Tally>>,
@@ -239,8 +239,8 @@ impl BpfMaps {
         );
     }
 
-    /// Allows a CPU to create `more` flows in addition to the `acknowledged` flows that it has
-    /// already reported to the engine, as far as free flow records are available.
+    /// Allows a CPU to create `more` additional flows, provided that enough flow records are free.
+    /// `acknowledged` is the number of flows that the CPU has already reported to the engine.
     pub(super) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
         self.flows.reserve_flow_entries_for_cpu(cpu, acknowledged, more);
     }

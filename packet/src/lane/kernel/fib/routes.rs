@@ -119,8 +119,8 @@ impl FibWriter {
         let maps = &self.maps;
         let gone: Vec<_> = self.routes.keys().filter(|key| !routes.contains_key(*key)).copied().collect();
         let changed = self.routes != routes;
-        // Remove old routes last, so that no packet misses a route in between. Only if the map is
-        // nearly full must they be removed first.
+        // Remove old routes last, so that every packet finds a route during the update. If the map
+        // is nearly full, they must be removed first instead.
         let crowded = self.routes.len() + routes.len() > maps.capacities().max_routes as usize;
         let remove = |known: &mut HashMap<_, _>| {
             for (network, len) in &gone {

@@ -53,8 +53,8 @@ impl FlowTableState {
         taken.fold((0, 0), |(taken, lines), more| (taken + more, lines + 1))
     }
 
-    /// Removes the cache entry of a flow that was changed or removed. Entries for the same client
-    /// address and port to other services may be removed too.
+    /// Removes the cache entry of a flow that was changed or removed. If the same client address
+    /// and port have entries for other services, those entries may be removed too.
     pub(crate) fn remove_flow_cache_entry(&self, flow: &FlowCell) {
         if flow.service == NOBODY {
             return;

@@ -20,8 +20,8 @@ pub(crate) fn cache_lifetime_log2(idle: Duration) -> u32 {
     most.ilog2().clamp(*ENTRY_LIFETIME_LOG2_NS_RANGE.start(), *ENTRY_LIFETIME_LOG2_NS_RANGE.end())
 }
 
-/// The minimum number of buckets in the flow cache. To save space, an entry omits the bits of its
-/// key that select the bucket. With fewer buckets, the remaining bits would not fit into an entry.
+/// The minimum number of buckets in the flow cache. To save space, an entry omits the key bits that
+/// select the bucket. With fewer buckets, the remaining bits would not fit into an entry.
 pub(crate) const MIN_FLOW_CACHE_LINES: u32 = 1 << (48 + CACHE_ENTRY_KEY_SHIFT - 64);
 
 /// The number of buckets that are sampled to estimate how full the flow cache is. Sampling takes at

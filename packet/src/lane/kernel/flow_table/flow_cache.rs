@@ -63,8 +63,8 @@ impl EbpfFlowTableWriter {
         }
     }
 
-    /// Adds a flow's hash to its service's counting filter. The filter is created together with the
-    /// service's first flow, so it never misses a flow.
+    /// Adds a flow's hash to the counting filter of the flow's service. The filter is created
+    /// together with the service's first flow, so it covers every flow.
     fn add_to_filter(&mut self, flow: &Flow, hash: u32) {
         let Some(service) = self.services.get_mut(&flow.service()) else { return };
         service.flow_count += 1;
@@ -102,9 +102,8 @@ impl EbpfFlowTableWriter {
         let bound = flow.backend_key();
         let key = abi::FlowKey::from(&flow.key());
         let flag = |on: bool, flag: u8| if on { flag } else { 0 };
-        // The engine must see every packet of a connection that it is resetting, so the flow is no
-        // longer offloaded. It stays in the eBPF flow table, so that its SNAT port is not given to
-        // another flow.
+        // The engine must see every packet while it resets a connection, so the flow is no longer
+        // offloaded. The flow stays in the eBPF flow table to keep its SNAT port reserved.
         let offloaded = is_offloaded(flow) && !flow.is_resetting();
         let flags = flag(flow.is_in_steady_state(), abi::FLOW_STEADY)
             | flag(bound.is_some(), abi::FLOW_BOUND)

@@ -24,8 +24,8 @@ use crate::lane::kernel::abi::{self, Plain};
 use crate::lane::kernel::maps::BpfMaps;
 use crate::time::BootTime;
 
-/// The interval at which the engine thread polls for flow events. A flow that the eBPF program
-/// creates can reach other nodes this much later than one that the engine creates.
+/// The interval at which the engine thread polls for flow events. When the eBPF program creates a
+/// flow, polling can delay the flow's synchronisation to other nodes by this much.
 const FLOW_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The time without flow events after which the engine thread stops polling and sleeps.
 const IDLE_TIME_BEFORE_THREAD_SLEEP: Duration = Duration::from_millis(5);
@@ -164,8 +164,8 @@ impl FlowEventConsumer {
         }
     }
 
-    /// Sets the same quota for every CPU: the eBPF program may create `share` more flows there.
-    /// Flows that [`FlowEventConsumer::drain_events`] has not received yet count against the quota.
+    /// Allows the eBPF program to create `share` more flows on each CPU. Existing flows count
+    /// against this quota if [`FlowEventConsumer::drain_events`] has not received them yet.
     pub fn set_flow_quota_of_each_cpu(&self, share: u64) {
         for (cpu, acknowledged) in (0..).zip(&self.acknowledged_flows) {
             self.maps.reserve_flow_entries_for_cpu(cpu, *acknowledged, share);
@@ -177,8 +177,8 @@ impl FlowEventConsumer {
         if now.since(self.last_event_at) < IDLE_TIME_BEFORE_THREAD_SLEEP {
             return Some(FLOW_EVENT_POLL_INTERVAL);
         }
-        // Write the wake-up flag only when it changes. The eBPF program reads its cache line for
-        // every packet, and each write would cause cache misses.
+        // Write the wake-up flag only when it changes. The eBPF program reads the flag's cache line
+        // for every packet, so each write would cause cache misses.
         if !std::mem::replace(&mut self.wakeup_armed, true) {
             self.maps.set_wake_on_flow_event(true);
         }

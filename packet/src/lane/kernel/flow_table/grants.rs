@@ -46,13 +46,12 @@ impl FlowTable {
         unacknowledged.sum::<u64>() as u32
     }
 
-    /// Queues flow records for freeing if the eBPF program allocated them on `cpu` but failed to
-    /// insert the flow. Returns the number of records that this CPU had allocated when the call
-    /// started.
+    /// Finds the flow records of failed eBPF insertions on `cpu`, and queues them for freeing.
+    /// Returns the number of records that this CPU had allocated at the start of the call.
     fn reclaim_abandoned_flow_entries(&self, cpu: u32, seen: &CpuFlowReservationAccounting) -> u64 {
         // Read the count of allocated records before the count of failed insertions. The eBPF
-        // program increments the two counters in the opposite order, so this misses no failed
-        // insertion among the allocated records.
+        // program increments the two counters in the opposite order. The second count therefore
+        // includes every failure among the allocated records.
         let taken = self.flow_entries_used_by_cpu(cpu);
         let abandoned_cells = self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, abandoned_cells));
         let examined = seen.flow_records_checked_for_reclaim.swap(taken, Ordering::Relaxed);
@@ -84,9 +83,9 @@ impl FlowTable {
         let mut at = given.load(Ordering::Relaxed);
         if at < to {
             let mut inner = self.lock_state();
-            // The flow table has reached its maximum size, so also use the records that were
-            // allocated beyond its nominal capacity. Use only half of them, because the others may
-            // be waiting for an RCU grace period.
+            // The flow table has reached its maximum size, so also use the spare records beyond its
+            // nominal capacity. Use only half of the spare records, because the rest may be waiting
+            // for an RCU grace period.
             let extra_cells = if inner.capacity == self.max_capacity {
                 inner.cell_count().saturating_sub(inner.capacity) / 2
             } else {
@@ -109,8 +108,8 @@ impl FlowTable {
     }
 
     /// Returns whether the eBPF program may be writing a new flow into this record right now. That
-    /// is possible if the record is the next one that some CPU will use. A lookup can find such a
-    /// record before the insertion has succeeded or failed.
+    /// is possible if the record is next in some CPU's ring of reserved records. A lookup can find
+    /// such a record while the insertion is still in progress.
     pub(crate) fn is_ebpf_insert_in_progress(&self, number: u32) -> bool {
         (0..self.cpu_entry_reservations.len()).any(|cpu| {
             let (taken, given) = (

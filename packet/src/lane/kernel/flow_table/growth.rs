@@ -185,8 +185,8 @@ impl FlowTable {
         })
     }
 
-    /// Makes the larger flow hash table visible to the eBPF program. Then starts an RCU grace
-    /// period, after which every run of the program uses that table too.
+    /// Makes the larger flow hash table visible to the eBPF program, and starts an RCU grace
+    /// period. After the grace period, every run of the program also uses the larger table.
     fn publish_larger_index(
         &self,
         inner: &mut FlowTableState,
@@ -197,8 +197,8 @@ impl FlowTable {
         let (outer, entry, map) =
             (Arc::clone(&self.bpf_maps_of_maps), inner.active_index_map_key ^ 1, next.map_fd.try_clone()?);
         let (go, went) = std::sync::mpsc::channel();
-        // Start the background thread first, so that the eBPF program never sees the new hash table
-        // if the thread cannot be started.
+        // Start the background thread first. If that fails, the eBPF program must never see the new
+        // hash table.
         let published = spawn_background_thread(move || match went.recv() {
             Ok(()) => insert_inner_map(&outer.flow_indexes_map_fd, entry, &map),
             Err(_) => Ok(()),
@@ -289,8 +289,9 @@ mod tests {
         }
     }
 
-    /// `grow_blocking` returns before the last growth stage has finished. That stage must be
-    /// completed later, or the flow table would from then on grow only when it is full.
+    /// `grow_blocking` returns before the last growth stage has finished, so a later call must
+    /// complete that stage. Otherwise the flow table would no longer grow in advance, but only when
+    /// it is full.
     #[test]
     fn background_growth_resumes_after_a_blocking_growth() {
         let kernel = load_with_small_table();

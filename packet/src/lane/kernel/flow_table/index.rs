@@ -72,8 +72,8 @@ impl FlowIndex {
         let hash = (slot >> 32) as u32;
         let home = &self.bucket_atomic_words(hash, 0)[0];
         for probe in 0..MAX_FLOW_INDEX_PROBES {
-            // Increment the overflow count of the first bucket before inserting into a later one. A
-            // concurrent lookup stops at a first bucket whose count is 0, and would otherwise miss
+            // Increment the first bucket's overflow count before inserting into a later bucket. A
+            // concurrent lookup stops at the first bucket if that count is 0. It would then miss
             // the new element.
             if probe > 0 {
                 home.fetch_add(1, Ordering::SeqCst);

@@ -9,8 +9,9 @@ use crate::lane::kernel::abi::{
 };
 use crate::lane::kernel::sys::{self, MappedArray, insert_inner_map};
 
-/// Returns the number of memory blocks needed for `flows` flows. It allows for spare flow records,
-/// because some are waiting for an RCU grace period and some are reserved for a CPU but unused.
+/// Returns the number of memory blocks needed for `flows` flows. The result includes spare flow
+/// records. At any time, some records are waiting for an RCU grace period, and others are reserved
+/// for a CPU but unused.
 pub(crate) fn pool_blocks_for_flow_count(flows: u32) -> u32 {
     let cells = u64::from(flows) + u64::from(flows / 4) + 2 * MAX_RESERVED_CELLS_PER_CPU as u64;
     // Limit the number of flow records, because the hash table stores a record's index plus one in

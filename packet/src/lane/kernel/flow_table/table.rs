@@ -192,8 +192,8 @@ impl FlowTableState {
     }
 
     fn defer_free(&mut self, number: u32) {
-        // Clear the flow's flags, so that an eBPF program that has just looked up the flow passes
-        // the packet to user space instead of forwarding it.
+        // Clear the flow's flags. A running eBPF program may have just looked up this flow. It then
+        // passes the packet to user space instead of forwarding it.
         if let Some(word) = self.flow_entry_atomic_words(number).get(FLOW_ENTRY_STATE_WORD_INDEX) {
             word.store(u64::from(NOBODY), Ordering::SeqCst);
         }
@@ -201,8 +201,9 @@ impl FlowTableState {
     }
 
     fn write_cell(&self, number: u32, flow: &FlowCell) {
-        // Write the service field last. The eBPF program may already find this record, and passes
-        // its packets to user space until the service is set, so it never uses a half-written flow.
+        // Write the service field last, because the eBPF program may already find this record.
+        // Until the service is set, the program passes the flow's packets to user space. It
+        // therefore never uses a half-written record.
         let words = self.flow_entry_atomic_words(number);
         let from: [u64; 8] = flow_entry_to_words(flow);
         for (at, word) in words.iter().enumerate().filter(|(at, _)| *at != FLOW_ENTRY_SERVICE_WORD_INDEX) {
@@ -431,8 +432,8 @@ impl FlowTable {
         Ok(true)
     }
 
-    /// Runs the lookup `find`, and repeats it while the eBPF program is still inserting the flow
-    /// that it found. The wait takes less than a microsecond unless the inserting CPU is preempted.
+    /// Runs the lookup `find`. If the eBPF program is still inserting the matching flow, the lookup
+    /// is repeated. The wait takes less than a microsecond unless the inserting CPU is preempted.
     fn find_after_concurrent_insert(&self, find: impl Fn() -> Option<u32>) -> Option<u32> {
         loop {
             let number = find()?;
@@ -608,8 +609,8 @@ mod tests {
     use crate::lane::kernel::program::hook::Hook;
     use crate::lane::kernel::program::loader::LoadedEbpfProgram;
 
-    /// The hash needs its final mixing step. Without it, about one hash key in eighty maps all
-    /// ports of an address to so few buckets that insertions fail.
+    /// The hash function needs its final mixing step. Without that step, about one hash key in
+    /// eighty maps all ports of an address to only a few buckets. Insertions then fail.
     #[test]
     fn tuples_that_differ_only_in_port_spread_over_all_index_buckets() {
         const INDEX_BUCKETS: usize = 1 << 14;
@@ -692,8 +693,8 @@ mod tests {
         };
         let hash = table.reply_tuple_hash(&tuple);
         table.reserve_flow_entries_for_cpu(0, 0, 1);
-        // Simulate the eBPF program after it has inserted the reply tuple and before it has
-        // reported the flow.
+        // Simulate a half-finished insertion. The eBPF program has inserted the reply tuple but has
+        // not reported the flow yet.
         let number = table.locate_reservation_ring_element(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
         let half = || {
             let inner = table.lock_state();
@@ -727,8 +728,8 @@ mod tests {
                     done.store(true, Ordering::SeqCst);
                     removed
                 });
-                // Detect that the other thread has started to wait: it then holds the flow table's
-                // mutex during many consecutive attempts to lock it.
+                // Detect that the other thread has started to wait. It holds the flow table's mutex
+                // while it waits, so many consecutive `try_lock` calls fail.
                 let mut locked = 0;
                 while locked < 1000 {
                     assert!(

@@ -63,9 +63,9 @@ impl<T: Plain> Arena<T> {
         }
     }
 
-    /// Allocates `len` consecutive array elements without clearing them. Returns `None` if the
-    /// arena is full. A range that fits into one memory block never spans two, so the eBPF program
-    /// can look up the block before it has computed the element's index.
+    /// Allocates `len` consecutive array elements without clearing them, or returns `None` if the
+    /// arena is full. A range never spans two memory blocks if it fits into one. The eBPF program
+    /// can therefore look up the block before computing the element's index.
     ///
     /// # Errors
     /// A block could not be added, because bpf(2) or mmap(2) failed.
@@ -133,8 +133,8 @@ impl<T: Plain> Arena<T> {
         }
     }
 
-    /// Frees ranges that the eBPF program no longer reads. Memory blocks at the end are released
-    /// only while the arena is less than a third full, because the next configuration must fit
+    /// Frees ranges that the eBPF program no longer reads. Trailing memory blocks are released only
+    /// while the arena is less than a third full. This leaves room for the next configuration
     /// alongside the active one.
     pub(crate) fn free_ranges(&mut self, runs: impl IntoIterator<Item = ArenaRange>) {
         for run in runs {

@@ -15,7 +15,8 @@ use crate::time::BootTime;
 #[derive(Debug)]
 pub(crate) struct FlowCacheServiceTags {
     by_service: HashMap<u32, (FlowCacheTagSettings, u32)>,
-    /// The free tags, each with the time by which all cache entries that carry it have expired.
+    /// The free tags. Each tag is paired with the time by which its last flow cache entry has
+    /// expired.
     free_tags: VecDeque<(BootTime, u32)>,
 }
 
@@ -53,10 +54,10 @@ impl FlowCacheServiceTags {
         }
     }
 
-    /// Returns the tag that identifies a service in the flow cache, and its
-    /// [`cache_lifetime_log2`]. `backends` are the indexes of its backends. Tag 0 disables caching.
-    /// A service gets tag 0 if it does not track all flows, if it has a port range, if user space
-    /// does its SNAT, or if no tag is free.
+    /// Returns a service's flow cache tag and its [`cache_lifetime_log2`]; `backends` holds the
+    /// indexes of the service's backends. Tag 0 disables caching, and is returned if no tag is
+    /// free. It is also returned if the service does not track all flows, has a port range or uses
+    /// user-space SNAT.
     pub(crate) fn tag_for_service(
         &mut self,
         number: u32,

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crate::lane::kernel::abi::{self, MAGLEV_SLOTS_PER_LINE};
 
-/// The SNAT addresses for a service's flows that the eBPF program creates.
+/// The SNAT addresses that the eBPF program uses when it creates a service's flows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnatPool {
     /// One list of SNAT addresses for each backend network, all of the same length. There are no

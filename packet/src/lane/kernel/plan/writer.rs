@@ -84,9 +84,9 @@ impl PlanSnapshot {
         lookup: NextHop,
     ) -> (Hop, Option<IpAddr>) {
         let hop = maps.to_bpf_hop(to.address, lookup);
-        // Determine the tunnel's source address even if the next hop is still unresolved. It is
-        // written only when a configuration is installed, and not when the neighbour is resolved
-        // later.
+        // Determine the tunnel's source address even if the next hop is still unresolved. The
+        // address is written only during the installation of a configuration. Resolving the
+        // neighbour later does not update it.
         let (Some(encapsulation), NextHop::Resolved { port, .. } | NextHop::Unresolved { port, .. }) =
             (to.encapsulation, lookup)
         else {
@@ -114,7 +114,7 @@ impl PlanSnapshot {
         }
     }
 
-    /// Returns the SNAT addresses for the flows that the eBPF program creates for a service.
+    /// Returns the SNAT addresses that the eBPF program uses when it creates a service's flows.
     fn snat_pool(&self, service: &Service, hops: &dyn NextHopLookup) -> SnatPool {
         let snat = offloadable_snat_addresses(&self.forwarding_tables, service);
         let one = || SnatPool {
@@ -217,13 +217,14 @@ impl InstalledTables {
     }
 }
 
-/// Safety margin before a closing flow expires in the engine. During this time the eBPF program
-/// does not reopen the flow, because the engine might remove it before learning that it was
-/// reopened.
+/// Safety margin before a closing flow expires in the engine. Within this margin, the eBPF program
+/// does not reopen the flow. Otherwise the engine might remove the flow before learning of the
+/// reopening.
 const FLOW_REOPEN_EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 
-/// Maximum number of SNAT addresses of a service whose flows the eBPF program creates. It keeps the
-/// total number of ports within 32 bits. A group cannot have more addresses anyway.
+/// The eBPF program creates a service's flows only if the service has at most this many SNAT
+/// addresses. The limit keeps the total number of ports within 32 bits. A group cannot have more
+/// addresses anyway.
 const MAX_SNAT_ADDRESSES: usize = 1024;
 
 impl PlanWriter {
@@ -563,9 +564,9 @@ fn service_key(service: &Service) -> VipKey {
     }
 }
 
-/// Builds the VIP hash table entries for the port ranges of one service or backend, which `what`
-/// identifies. `key` and `entry` are templates. Each result gets the ports of one range and that
-/// range's position in `ranges`.
+/// Builds the VIP hash table entries for the port ranges of the service or backend `what`. `key`
+/// and `entry` are templates. Each result gets the ports of one range and that range's position in
+/// `ranges`.
 fn vip_entries_for_port_ranges<T: Copy + PartialEq>(
     ranges: &[(PortRange, T)],
     service: &Service,
@@ -624,9 +625,10 @@ fn vip_entry_for_service(service: &Service, number: u32, tables: Option<&Install
     }
 }
 
-/// Returns a service's SNAT addresses if the eBPF program can create its flows, and otherwise an
-/// empty list. That requires full NAT, a single port and a hash-based scheduler. In addition, no
-/// service may listen on a SNAT address within the eBPF program's SNAT port range.
+/// Returns a service's SNAT addresses if the eBPF program can create the service's flows, and
+/// otherwise an empty list. The service must have full NAT, a single port and a hash-based
+/// scheduler. In addition, no service on these addresses may use a port in the eBPF program's SNAT
+/// port range.
 fn offloadable_snat_addresses<'a>(tables: &ForwardingTables, service: &'a Service) -> &'a [IpAddr] {
     let hashed = service.scheduler.is_hash_based();
     // Only the engine applies client limits and persistence, so such services are excluded too.

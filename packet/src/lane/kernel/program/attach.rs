@@ -149,8 +149,8 @@ impl AttachedProxyReplyProgram {
     }
 }
 
-/// Pins a link. It retries because another process's cleanup may remove the directory while it is
-/// still empty.
+/// Pins a BPF link, with retries. Another process's cleanup may remove the pin directory while that
+/// directory is still empty.
 fn pin_link_with_retry(directory: &Path, link: &BpfLink, pin: &Path) -> io::Result<()> {
     const MAX_PIN_ATTEMPTS: usize = 16;
     let mut outcome = Ok(());
@@ -165,8 +165,8 @@ fn pin_link_with_retry(directory: &Path, link: &BpfLink, pin: &Path) -> io::Resu
     outcome
 }
 
-/// Takes over the pinned link of an earlier process if it is still attached to this interface, and
-/// replaces its program.
+/// Takes over an earlier process's pinned BPF link and replaces the link's program. The link must
+/// still be attached to this interface.
 fn take_over_pinned_link(
     hook: Hook,
     program: BorrowedFd<'_>,
@@ -176,8 +176,8 @@ fn take_over_pinned_link(
     let link = BpfLink::open_pinned(pin).ok()?;
     let point = match hook {
         Hook::Tc => AttachPoint::Tcx,
-        // Keep the mode of the existing link. If it is generic, the driver lacked native XDP, and
-        // that does not change while the machine is running.
+        // Keep the mode of the existing link. Generic mode means that the driver lacks native XDP.
+        // That does not change while the machine is running.
         Hook::Xdp if xdp_state(ifindex) == XdpState::Native => AttachPoint::XdpNative,
         Hook::Xdp => AttachPoint::XdpGeneric,
     };

@@ -254,8 +254,8 @@ fn fastest_supported_hook(offers: &[InterfaceXdpSupport]) -> (Hook, String) {
 pub enum EbpfPreflightLoadPolicy {
     /// Load the eBPF program and discard it.
     Load,
-    /// Do not load the eBPF program, because [`crate::lane::start_with_fallback`] is about to do so
-    /// and falls back to the next best data path on failure.
+    /// Do not load the eBPF program, because [`crate::lane::start_with_fallback`] is about to load
+    /// it. If loading fails there, that function falls back to the next best data path.
     Skip,
 }
 
@@ -411,9 +411,9 @@ pub fn remove_stale_attachments(interfaces: &[&str]) -> Result<usize, String> {
     Ok(removed)
 }
 
-/// Removes the eBPF programs that dead processes left on any interface of this network namespace,
-/// because the node file may name different interfaces by now. Programs of a running daemon are
-/// kept. Returns the number of programs removed.
+/// Removes the eBPF programs that dead processes left behind, and returns their number. Programs of
+/// a running daemon are kept. The search covers every interface in this network namespace, because
+/// the node file may name different interfaces by now.
 ///
 /// # Errors
 /// A pin could not be removed, or the programs of running daemons could not be identified. The
