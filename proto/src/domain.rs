@@ -21,7 +21,7 @@ pub use crate::vocabulary::{
 use crate::{backend_keys, group_keys, health_keys, service_keys};
 
 /// The default idle timeout of an established TCP flow: 2 hours and 4 minutes. This is the minimum
-/// in RFC 5382 (REQ-5), and lets keepalives arrive that are sent every two hours.
+/// in RFC 5382 (REQ-5). It is slightly longer than the two-hour TCP keepalive interval.
 ///
 /// The node that receives a configuration fills in the default before replication, so releases with
 /// different defaults still agree.
@@ -51,14 +51,14 @@ group_keys!(declare {
         name: String = String::new();
         /// The addresses that clients connect to.
         vips: Vec<IpAddr> = Vec::new();
-        /// The health checks that every balancer runs against itself. The group moves to a balancer
-        /// on which fewer of them fail.
+        /// The health checks that every balancer runs against itself. The group moves to another
+        /// balancer if that balancer has fewer failing checks.
         #[serde(default, skip_serializing_if = "is_default")]
         track: Vec<TrackedCheck> = Vec::new();
     }
 });
 
-/// A health check of a group, which every balancer runs against itself.
+/// A health check that belongs to a VIP group. Every balancer runs this check against itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrackedCheck {
     /// The configured name. See [`TrackedCheck::effective_name`].
@@ -128,8 +128,8 @@ backend_keys!(declare {
         /// The port of the backend, from 1 to 65535. In mode `dsr` it equals the service's port. In
         /// a service with a port range, 0 keeps the port that the client connected to.
         port: u16 = 0;
-        /// The administrative state to set. `None` keeps the current state, so that applying a file
-        /// again does not enable a backend that is under maintenance. A new backend is enabled.
+        /// The administrative state to set. `None` keeps the current state, so a backend stays
+        /// under maintenance when the file is applied again. A new backend starts out enabled.
         admin: Option<AdminState> = None;
     }
 });
@@ -173,8 +173,8 @@ impl Service {
         if self.vips.is_empty() { std::slice::from_ref(&self.vip) } else { &self.vips }
     }
 
-    /// Splits the service into one copy per VIP, starting with the primary `vip`. Each copy keeps
-    /// only the backends that have an address in its VIP's address family.
+    /// Splits the service into one copy per VIP, starting with the primary `vip`. A copy keeps a
+    /// backend only if the backend has an address of the same family as the copy's VIP.
     ///
     /// In a proxy mode there is only one version, because the proxy serves all VIPs and opens its
     /// own connections to the backends.
@@ -251,8 +251,8 @@ impl Backend {
 }
 
 impl HealthCheck {
-    /// Returns the default health check for a service. It uses the service's protocol, because a
-    /// UDP backend need not listen on TCP.
+    /// Returns the default health check for a service. The check uses the service's protocol,
+    /// because a UDP backend might not listen on TCP.
     pub fn default_for_protocol(protocol: Protocol) -> Self {
         let kind = match protocol {
             Protocol::Tcp => CheckType::Tcp,

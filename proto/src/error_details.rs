@@ -41,8 +41,9 @@ struct RpcAny {
     value: Vec<u8>,
 }
 
-/// Creates a gRPC status with `problems` as its details. If the problems do not all fit, the last
-/// one states how many were omitted. The status message summarises the first problem.
+/// Creates a gRPC status with `problems` as its details. If the list is too long, it is truncated
+/// and a final entry gives the number of omitted problems. The status message summarises the first
+/// problem.
 pub fn grpc_status_with_error_details(code: Code, problems: Vec<Problem>) -> Status {
     let message = summarize_problems(&problems);
     let value = Refusal { problems: truncate_to_grpc_trailer(problems) }.encode_to_vec();

@@ -40,7 +40,7 @@ pub const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 10_000;
 /// Default of `retries`, the number of further connection attempts after a failed one.
 pub const DEFAULT_RETRIES: u32 = 3;
 
-/// Headers that control message framing or the connection, and that only the proxy may set (RFC
+/// Headers that only the proxy may set, because they control message framing or the connection (RFC
 /// 9110 §7.6.1, RFC 9112 §6).
 pub const FRAMING_HEADERS: [&str; 8] = [
     "Connection",
@@ -64,7 +64,8 @@ pub fn parse_header_match(text: &str) -> Option<(String, String)> {
     split_header(text).map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
 }
 
-/// Returns whether a sorry page is a URL to redirect to, rather than the text of a page.
+/// Returns whether the setting for the sorry page (the fallback error page) is a redirect URL.
+/// Otherwise the setting holds the text of the page.
 pub fn is_url(text: &str) -> bool {
     text.starts_with("https://") || text.starts_with("http://")
 }
@@ -75,8 +76,9 @@ pub const PROXY_IPV4_FIRST_OCTET: u8 = 240;
 /// First 48 bits of the proxies' IPv6 addresses, a unique local prefix (RFC 4193 §3.2.2).
 pub const PROXY_IPV6_PREFIX: [u16; 3] = [0xfd6b, 0x6f6d, 0x6169];
 
-/// Returns the internal address of the proxy on `node` for `group`. The address encodes both IDs,
-/// so all nodes compute the same tables, and the source address of a response identifies its group.
+/// Returns the internal address that the proxy on `node` uses for `group`. The address encodes both
+/// IDs, so all nodes compute the same tables. The source address of a response also identifies the
+/// VIP group.
 pub fn internal_proxy_address(node: NodeId, group: GroupId, ipv4: bool) -> IpAddr {
     // The casts keep the address unique. A node ID fits into 16 bits, and no two existing VIP
     // groups have the same low 8 bits in their IDs.

@@ -37,14 +37,14 @@ impl Login {
         self.0.split_once(':').map_or("", |(_, hash)| hash)
     }
 
-    /// Returns a copy whose hash is replaced by the placeholder that [`Login::is_redacted`]
-    /// detects.
+    /// Returns a copy with a placeholder instead of the password hash. [`Login::is_redacted`]
+    /// detects this placeholder.
     pub fn redacted(&self) -> Login {
         Login(format!("{}:{REDACTED_PLACEHOLDER}", self.name()))
     }
 
-    /// Returns whether the password hash is the redaction placeholder, which means that the user's
-    /// stored hash is kept.
+    /// Returns whether the password hash is the redaction placeholder. A configuration with this
+    /// placeholder keeps the user's stored hash.
     pub fn is_redacted(&self) -> bool {
         self.hash() == REDACTED_PLACEHOLDER
     }

@@ -9,7 +9,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// The reason why bytes cannot be decoded as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextDecodeError {
-    /// A byte that is not valid UTF-8 at its position.
+    /// The text contains an invalid UTF-8 byte.
     #[error("the byte 0x{byte:02x} is not valid UTF-8")]
     InvalidUtf8Byte {
         /// The line number, starting at 1.

@@ -70,7 +70,8 @@ struct ServerState {
     certificate_lifetime: Duration,
     nonces: BTreeSet<String>,
     request_count: u64,
-    /// Key ID and HMAC key of the external account to which every new account must be bound.
+    /// Key ID and HMAC key for external account binding (EAB). Every new account must be bound with
+    /// this key.
     external_account: Option<(String, Vec<u8>)>,
     /// The accounts' public keys, as uncompressed elliptic curve points.
     account_keys: Vec<Vec<u8>>,

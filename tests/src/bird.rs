@@ -15,9 +15,9 @@ const BALANCER_CONFIG: &str = include_str!("../../deploy/examples/bird.conf");
 const ROUTER_CONFIG: &str = include_str!("../../deploy/examples/bird-router.conf");
 /// Name of the router host in the standard topology.
 const ROUTER_HOST: &str = "router";
-/// Environment variable that overrides the BFD interval, in milliseconds. The tests' default is
-/// longer than the 50 ms in the example configurations, because at 50 ms BFD declares live
-/// neighbours down on a busy test machine.
+/// Environment variable that overrides the BFD interval, in milliseconds. The example
+/// configurations use 50 ms, but the tests default to a longer interval. At 50 ms, BFD would
+/// declare live neighbours down on a busy test machine.
 const BFD_INTERVAL_ENV_VAR: &str = "KOMAINU_BFD_MS";
 const BFD_INTERVAL_MS: u32 = 400;
 
@@ -70,8 +70,8 @@ pub fn start_bird_with_edited_config(lab: &Lab, host: &str, edit: impl FnOnce(St
     lab.host(host).start_process("bird", command, &dir.join("bird.log")).unwrap()
 }
 
-/// Simulates a power failure of a balancer that runs BIRD, so that it sends nothing more. Its
-/// cables stay unplugged.
+/// Simulates a power failure of a balancer that runs BIRD. The balancer sends no further packets,
+/// and its cables stay unplugged.
 pub fn power_off(cluster: &mut Cluster, bird: Process, node: &str) -> Instant {
     // Pause the daemon first, so that it cannot notice the lost links.
     cluster.send_signal_to_node(node, Signal::SIGSTOP);

@@ -85,8 +85,8 @@ macro_rules! on_every_lane {
     };
 }
 
-/// Renews the lease of [`GROUP_ID`] until dropped, like the heartbeat thread of a node that has
-/// quorum. Once the lease has expired, it is not renewed again.
+/// Renews the lease of [`GROUP_ID`] until this value is dropped. It imitates the heartbeat thread
+/// of a node that has quorum. An expired lease is never renewed.
 #[derive(Debug)]
 pub struct LeaseRenewer {
     stop_requested: Arc<AtomicBool>,
@@ -155,8 +155,8 @@ pub fn plan_without_services(
     }
 }
 
-/// Returns a forwarding plan for the standard topology, with a `dsr` UDP service on `port` of each
-/// VIP that uses the first backend.
+/// Returns a forwarding plan for the standard topology. Each VIP has a `dsr` UDP service on `port`.
+/// These services forward to the first backend.
 pub fn dsr_plan(port: u16) -> ForwardingPlan {
     let vips = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER);
     let mut made = plan_without_services(1, &vips, &[], &[]);

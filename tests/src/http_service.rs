@@ -23,16 +23,16 @@ use serde_json::Value;
 use crate::pki::CertificateAuthority;
 use crate::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
 
-/// File name, in the lab's directory, of the CA certificate that signed the certificates of
-/// [`start_cluster`].
+/// The file name of the CA certificate in the lab's directory. [`start_cluster`] issues its
+/// certificates from this CA.
 pub const CA_FILE: &str = "ca.pem";
 /// Port on which [`start_header_echo_backend`] listens.
 pub const HEADER_ECHO_PORT: u16 = 9000;
 /// Index of the column `status` in `show stat` (HAProxy's management guide, section 9.1).
 const HAPROXY_STAT_STATUS_COLUMN: usize = 17;
 
-/// Returns a TLS service in mode `http` on port 443 of the VIP of `family`. `http` holds extra
-/// lines for its `[service.http]` table.
+/// Returns a TLS service in mode `http` on port 443. `family` selects the address family of the
+/// VIP. `http` holds extra lines for the service's `[service.http]` table.
 pub fn https_service(lab: &Lab, name: &str, family: usize, http: &str) -> Service {
     Service {
         extra_toml: format!("[service.http]\ntls = true\n{http}\n"),
@@ -47,10 +47,10 @@ pub fn issue_pem_bundle(authority: &CertificateAuthority, name: &str, host: &str
     issued.cert + &authority.certificate_pem() + &issued.key
 }
 
-/// Starts a cluster for HTTP tests, and returns it with the CA that issued its certificates.
-/// `prepare` runs before the nodes start. The function adds a certificate for each of `hosts` and
-/// applies the configuration `document`. It then waits until HAProxy on both balancers has enabled
-/// its backends and new connections reach the owner's HAProxy.
+/// Starts a cluster for HTTP tests, and returns it with the CA that issued its certificates. The
+/// function calls `prepare`, starts the nodes, adds a certificate for each of `hosts`, and applies
+/// the configuration `document`. It then waits until HAProxy has enabled the backends on both
+/// balancers and the owner's HAProxy receives new connections.
 pub fn start_cluster(
     hosts: &[&str],
     prepare: impl FnOnce(&mut TestBed),
@@ -98,8 +98,9 @@ pub fn start_cluster_with_machine_usage(
     (bed, authority)
 }
 
-/// Waits until the proxies on both balancers have enabled all backends, which happens shortly after
-/// `status` shows them as up. The services named in `active_backup` need only one backend.
+/// Waits until the proxies on both balancers have enabled all backends. This happens shortly after
+/// `status` shows the backends as up. The services named in `active_backup` need only one enabled
+/// backend.
 pub fn wait_for_enabled_backends(bed: &TestBed, active_backup: &[&str]) {
     for node in ["lb1", "lb2"] {
         wait_for(&format!("the proxy on {node} to enable its backends"), CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -129,8 +130,8 @@ fn server_statistics(socket: &Path) -> io::Result<String> {
     io::read_to_string(stream)
 }
 
-/// Returns the runtime API socket of the proxy on `node`. Each HAProxy process has its own socket,
-/// which is removed when the process is signalled to stop.
+/// Returns the runtime API socket of the proxy on `node`. Each HAProxy process has its own socket.
+/// The socket is removed when its process is signalled to stop.
 ///
 /// # Errors
 /// Fails unless there is exactly one socket, for example during a reload.
@@ -143,8 +144,8 @@ pub fn control_socket(bed: &TestBed, node: &str) -> Result<PathBuf, String> {
 }
 
 /// Waits until the VIP owner sends new connections for `service` to its own HAProxy. `at` is the
-/// VIP. Before that, the owner rejects new connections or sends them to whichever balancer's
-/// HAProxy started first.
+/// VIP. Until then, the owner either rejects new connections or sends them to the HAProxy that
+/// started first.
 pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
     let client = if at.is_ipv4() {
         bed.client().ipv4_address(SERVICE_SEGMENT)
@@ -237,8 +238,8 @@ pub fn all_proxy_pids(bed: &TestBed) -> BTreeSet<i32> {
     ["lb1", "lb2"].iter().flat_map(|node| proxy_pids(bed, node)).collect()
 }
 
-/// Waits until each balancer runs exactly one HAProxy process, whose PID is not in `old`. Until a
-/// reload has finished, either the old or the new process may accept a connection.
+/// Waits until each balancer runs exactly one HAProxy process and none of the PIDs is in `old`.
+/// During a reload, either the old or the new process may accept a connection.
 pub fn wait_until_proxies_are_replaced(bed: &TestBed, old: &BTreeSet<i32>) {
     wait_for("the proxy processes to be replaced", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let now = ["lb1", "lb2"].map(|node| proxy_pids(bed, node));
@@ -258,9 +259,9 @@ pub fn start_header_echo_backend(host: &Host) -> SocketAddr {
     start_http_backend(host, HEADER_ECHO_PORT, |head| Some(head.to_owned()))
 }
 
-/// Starts a backend that passes each request's head to `answer` and sends the result as the
-/// response body, or as the whole response if it starts with `HTTP/`. If `answer` returns `None`,
-/// the backend closes the connection.
+/// Starts an HTTP backend that calls `answer` with the head of each request. The result becomes the
+/// response body, or the whole response if the result starts with `HTTP/`. If `answer` returns
+/// `None`, the backend closes the connection.
 pub fn start_http_backend(
     host: &Host,
     port: u16,

@@ -53,9 +53,9 @@ pub enum NdpMessage {
 }
 
 impl NdpMessage {
-    /// Parses the neighbour discovery message in `frame`, whose headers
-    /// [`dissect`](super::dissect()) returned as `ip`. Returns `None` if it is not a solicitation
-    /// or advertisement.
+    /// Parses the neighbour discovery message in `frame`. `ip` is the result of
+    /// [`dissect`](super::dissect()) for that frame. Returns `None` if the message is neither a
+    /// solicitation nor an advertisement.
     ///
     /// # Errors
     /// The message is invalid according to RFC 4861 §7.1.1 or §7.1.2.
@@ -133,9 +133,10 @@ impl NdpMessage {
         }
     }
 
-    /// Builds the neighbour advertisement that answers this solicitation with `mac`. Also returns
-    /// the destination address, which is the sender `src`, or the all-nodes address for duplicate
-    /// address detection (RFC 4861 §7.2.4). Returns `None` if this message is not a solicitation.
+    /// Builds a neighbour advertisement with `mac` in reply to this solicitation, and returns it
+    /// with its destination address. The destination is the sender `src`, or the all-nodes address
+    /// during duplicate address detection (RFC 4861 §7.2.4). Returns `None` if this message is not
+    /// a solicitation.
     pub fn reply(&self, src: Ipv6Addr, mac: Mac, router: bool) -> Option<(NdpMessage, Ipv6Addr)> {
         let NdpMessage::Solicitation { target, .. } = *self else { return None };
         let probe = src.is_unspecified();
@@ -228,7 +229,8 @@ pub fn multicast_mac(address: Ipv6Addr) -> Mac {
 }
 
 /// Returns the MAC address in the first option of type `wanted`. An option of length 0 makes the
-/// message invalid (RFC 4861 §4.6). An address option of another length than Ethernet's is skipped.
+/// message invalid (RFC 4861 §4.6). An address option is skipped if its length is wrong for
+/// Ethernet.
 ///
 /// The libraries' option iterators do not fit here. etherparse also validates options that a
 /// receiver must ignore (RFC 4861 §7.1), and pnet overflows on an option of 256 bytes or more.

@@ -47,9 +47,9 @@ impl QuotedPacket {
         self.dst.is_ipv6()
     }
 
-    /// Parses the packet quoted by the ICMP error in `frame`, whose headers
-    /// [`dissect`](super::dissect()) returned as `ip`. Returns `None` if `ip` is not an ICMP error
-    /// or is fragmented. Genuine ICMP errors are never fragmented.
+    /// Parses the quoted packet of the ICMP error in `frame`. `ip` is the result of
+    /// [`dissect`](super::dissect()) for that frame. Returns `None` for other packets and for
+    /// fragments, because genuine ICMP errors are never fragmented.
     ///
     /// # Errors
     /// The quoted packet is too short to identify its flow, has the wrong IP version, or is a later

@@ -162,8 +162,8 @@ pub struct SegmentFields {
 }
 
 impl SegmentFields {
-    /// Returns the reset that a host without the connection sends in response to `segment`
-    /// (RFC 9293 §3.10.7.1). Returns `None` if `segment` is malformed or is itself a reset.
+    /// Returns the TCP reset that answers `segment`, as if the connection did not exist (RFC 9293
+    /// §3.10.7.1). Returns `None` if `segment` is malformed or is itself a reset.
     pub fn rst_reply_to(segment: &[u8]) -> Option<SegmentFields> {
         let segment = TcpSlice::from_slice(segment).ok().filter(|segment| !segment.rst())?;
         let (src_port, dst_port) = (segment.destination_port(), segment.source_port());

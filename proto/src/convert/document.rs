@@ -247,8 +247,8 @@ backend_keys!(convert {
 
 http_keys!(convert { Http, to_message(http) {} from_message(http) {} });
 
-/// Converts a service's proxy settings. They are read from the protobuf field `tcp` if the
-/// service's mode is `tcp`, and from the field `http` otherwise.
+/// Converts a service's proxy settings. A service in mode `tcp` has them in the protobuf field
+/// `tcp`. Other modes use the field `http`.
 fn convert_proxy_settings(service: &wire::Service) -> Result<Option<domain::Http>, ConvertError> {
     let mode = domain::Mode::from_wire(service.mode)?;
     let (settings, other, other_name) = match mode {

@@ -13,8 +13,9 @@ use crate::admin as wire;
 pub const MAX_EXPANDED_CONFIG_BYTES: usize = 8 << 20;
 /// The approximate memory use of one HTTP route (a pair of host and path), in bytes.
 const ESTIMATED_ROUTE_BYTES: usize = 64;
-/// Service names above this length are rejected before validation. Every error and warning about a
-/// service repeats its name, so a very long name would be copied thousands of times.
+/// The maximum length of a service name, which is checked before validation. Every error and
+/// warning about a service repeats the name, so a very long name would be copied thousands of
+/// times.
 const MAX_SERVICE_NAME_LEN: usize = 256;
 
 /// Returns the size in bytes of `service` and its routes, counted once for each VIP.

@@ -30,8 +30,9 @@ const DICTIONARY: &str = "http-request http-response http-after-response http-er
     errorfile location prefix code set-cookie drop-query reason time server if unless or || ! { !{ } -- -f -m -i \
     reg found '' 200 1s x is-in TRUE Content-Length path src hdr(x) str(a) env(A) var(proc.a) lower debug \
     map(/a) path,lower path,map(/a) %[path] %[env(A)] %{+Q}[env(A)]";
-/// Name prefixes of the forbidden HAProxy sample fetches and converters, which access data outside
-/// the current request. `table_`, `map` and `lua.` each cover a whole family.
+/// Name prefixes of the forbidden HAProxy sample fetches and converters. They are forbidden because
+/// they access data outside the current request. The prefixes `table_`, `map` and `lua.` each match
+/// many names.
 const FORBIDDEN_PREFIXES: &str = "env map debug set-var unset-var table_ lua. sc_ src_ srv_ be_ fe_ nbsrv pid hostname ssl_fc_session regsub";
 
 type CheckResult = Result<(), String>;
@@ -100,8 +101,8 @@ fn read_line(line: &str) -> CheckResult {
     }
 }
 
-/// Checks the options of an HAProxy rule that returns a response or a redirect. Like HAProxy, it
-/// accepts any word as an option's value.
+/// Checks the options of an HAProxy response or redirect rule. Like HAProxy, the check accepts any
+/// word as an option's value.
 fn check_reply_or_redirect_options(words: &[&str]) -> CheckResult {
     match words {
         ["file" | "lf-file" | "errorfile" | "errorfiles", ..] => Err("the line opens a file".to_owned()),
@@ -138,8 +139,8 @@ fn check_acl_condition(words: &[&str]) -> CheckResult {
                 rest = &rest[end + 1..];
             }
             "or" => {}
-            // A custom line must not refer to the ACLs that Komainu generates, which have
-            // lower-case names.
+            // A custom line must not refer to Komainu's generated ACLs. Those ACLs have lower-case
+            // names.
             name => require(
                 name.starts_with("own-") || !name.contains(|c: char| c.is_ascii_lowercase()),
                 "the line uses a generated ACL",
@@ -193,8 +194,8 @@ fn consume_fetch_and_converters(mut text: &str) -> Result<&str, String> {
         let is_name = |c: char| c.is_ascii_alphanumeric() || "._+-".contains(c);
         let (name, mut rest) = text.split_at(text.find(|c| !is_name(c)).unwrap_or(text.len()));
         // Allow ACL keywords such as `src_beg`, although `src_` is a forbidden prefix. Komainu
-        // parses them as the fetch `src` with a match method. They are harmless, because HAProxy
-        // has no fetches with these names.
+        // parses such a keyword as the fetch `src` followed by a match method. This is harmless,
+        // because HAProxy has no fetches with these names.
         let is_match_suffix =
             name.rsplit_once('_').is_some_and(|(fetch, method)| fetch == "src" && method.len() <= 5);
         let is_forbidden =

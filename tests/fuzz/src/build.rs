@@ -116,8 +116,8 @@ pub struct ServiceSpec {
     pub backends: Vec<BackendSpec>,
 }
 
-/// Number of SNAT addresses per address family in the second VIP group. It is larger than the
-/// number of addresses that the engine tries for one flow.
+/// Number of SNAT addresses per address family in the second VIP group. The engine tries fewer
+/// addresses than this for one flow.
 const SECOND_GROUP_SNAT_COUNT: u8 = 6;
 
 /// IDs of the first and the second VIP group.

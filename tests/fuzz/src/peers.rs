@@ -1,5 +1,5 @@
-//! Fuzz targets for messages between nodes. Authentication with the cluster key does not make these
-//! messages safe to parse, because a faulty node or a node of another version also has the key.
+//! Fuzz targets for messages between nodes. Even a message that is authenticated with the cluster
+//! key may be malformed. Faulty nodes and nodes of other versions also have the key.
 
 use std::sync::OnceLock;
 
@@ -7,7 +7,8 @@ use komainu_cluster::encryption::{ClusterKey, MessageCipher, MessageKind, Replay
 use komainu_cluster::flowsync::{AckReport, DataDatagram, MAX_PLAINTEXT_LEN};
 use komainu_cluster::lease::Heartbeat;
 
-/// Checks that every heartbeat that decodes can be encoded again with the same meaning.
+/// Decodes `data` as a heartbeat. If that succeeds, encoding the heartbeat again must preserve its
+/// meaning.
 pub fn beat(data: &[u8]) {
     let Ok(heartbeat) = Heartbeat::decode(data) else { return };
     let (encoded, encoded_results) = heartbeat.encode();
@@ -32,7 +33,8 @@ pub fn flows(data: &[u8]) {
     }
 }
 
-/// Checks that only unmodified datagrams encrypted with the cluster key can be decrypted.
+/// Checks that decryption succeeds only if a datagram was encrypted with the cluster key and has
+/// not been modified.
 pub fn sealed(data: &[u8]) {
     static CIPHER: OnceLock<MessageCipher> = OnceLock::new();
     let cipher = CIPHER.get_or_init(|| {

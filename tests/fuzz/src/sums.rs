@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use komainu_packet::engine::OffloadMetadata;
 use komainu_packet::wire::dissect::{Fragment, IpInfo, NetworkLayer, Transport, dissect};
 
-/// Returns whether the L4 checksum of `frame` is correct, treating it as partial if `offload` says
-/// so. Returns `None` if it cannot be verified: for non-IP frames, fragments, other protocols, IPv4
-/// UDP without a checksum, and inconsistent offload metadata.
+/// Returns whether the L4 checksum of `frame` is correct. `offload` says whether the checksum is
+/// partial. Returns `None` for cases that cannot be verified: non-IP frames, fragments, other
+/// protocols, IPv4 UDP without a checksum, and inconsistent offload metadata.
 pub fn l4_checksum_ok(frame: &[u8], offload: &OffloadMetadata) -> Option<bool> {
     let NetworkLayer::Ip(ip) = dissect(frame).ok()?.network_layer else { return None };
     if ip.fragment != Fragment::Unfragmented {
@@ -25,8 +25,8 @@ pub fn l4_checksum_ok(frame: &[u8], offload: &OffloadMetadata) -> Option<bool> {
     }
     if matches!(ip.transport, Transport::Udp { .. }) {
         let len = usize::from(u16::from_be_bytes([frame[ip.l4_offset + 4], frame[ip.l4_offset + 5]]));
-        // Skip a UDP datagram that is shorter than its IP payload. It is valid, with its own length
-        // in the pseudo-header, but does not occur in practice.
+        // Skip a UDP datagram that is shorter than the IP payload. Such a datagram is valid and
+        // uses the UDP length in its pseudo-header, but it does not occur in practice.
         if len != ip.l4_len() || (field == 0 && !ip.is_v6()) {
             return None;
         }

@@ -14,8 +14,8 @@ const SRC_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 const DST_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 2);
 const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-/// Parses `data` as a frame, and also as an IPv4 and IPv6 packet with a corrected version and
-/// checksum, which random input rarely gets right.
+/// Parses `data` as a frame, and then as an IPv4 and an IPv6 packet. The IP version and checksum
+/// are corrected first, because random input rarely gets them right.
 pub fn ethernet(data: &[u8]) {
     check_frame(data);
     for ethertype in [ethernet::EtherType::IPV4, ethernet::EtherType::IPV6] {
@@ -113,8 +113,8 @@ pub fn ipv4(data: &[u8]) {
     assert!(packet.checksum_ok());
 }
 
-/// Parses `data` as an IPv6 packet, and as an extension header chain whose first byte gives the
-/// first header's type.
+/// Parses `data` as an IPv6 packet, and also as a chain of extension headers. For the chain, the
+/// first byte of `data` gives the type of the first header.
 pub fn ipv6(data: &[u8]) {
     if let Some((&first, rest)) = data.split_first()
         && let Ok(chain) = ipv6::walk_extension_headers(first, rest)

@@ -1,5 +1,5 @@
-//! Configures the kernel's own load balancers, with which [`wire`](super::wire) compares Komainu:
-//! nftables DNAT, with or without a flowtable, and IPVS.
+//! Configures the kernel's own load balancers as baselines for the [`wire`](super::wire)
+//! benchmarks. The baselines are IPVS and nftables DNAT, the latter with or without a flowtable.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -30,7 +30,8 @@ pub(super) fn run_script(host: &Host, script: &str) -> Result<()> {
     Ok(())
 }
 
-/// Loads IPVS if necessary. Fails if IPVS cannot be measured, or not fairly.
+/// Loads IPVS if necessary. Fails if IPVS is unavailable or its connection table is too small for a
+/// fair comparison.
 pub(super) fn check_ipvs(host: &Host) -> Result<()> {
     if !Path::new(IPVS_STATUS_PATH).exists() {
         run_script(host, &format!("modprobe ip_vs conn_tab_bits={IPVS_TABLE_BITS}"))

@@ -90,9 +90,9 @@ fn measure_flow_events(owner: &mut TestDataPath) -> Result<f64> {
         for flow in first..first + BATCH_SIZE {
             owner.connect(flow);
         }
-        // From the second batch on, queue the flow events so that applying them can be timed. The
-        // first batch's events must be applied at once, because that gives the eBPF program its
-        // quota of new flows.
+        // From the second batch on, queue the flow events so that the benchmark can time their
+        // processing. The events of the first batch must be applied immediately. The eBPF program
+        // receives its quota of new flows only when they are applied.
         owner.defer_flow_events();
         events += add_cpu_time(&mut time, || owner.apply_flow_events())?;
     }

@@ -54,8 +54,8 @@ pub fn measure_syn_flood(runs: usize, packets: u32) -> Result<Vec<BenchResult>> 
 /// Returns the nanoseconds per packet without and with a flood. Each round loads new eBPF programs
 /// and maps, because their location in memory also affects the result.
 fn time_with_and_without_flood(harness: &EbpfTestHarness, mode: Mode, packets: u32) -> Result<(f64, f64)> {
-    // In full NAT, the flooded program starts with a flow table that has already grown. The table
-    // is then filled with as many flows as a SYN flood can create.
+    // In full NAT, the eBPF program for the flood measurement starts with an enlarged flow table.
+    // The benchmark then fills the table with as many flows as a SYN flood can create.
     let (baseline, flooded) = (
         LoadedProgram::new(mode, false, false)?,
         LoadedProgram::with_capacity(mode, false, false, FLOW_MAP_CAPACITY_AFTER_RESIZE)?,

@@ -21,8 +21,8 @@ pub const METRIC_PREFIX: &str = "flow_memory";
 pub const FLOOD_METRIC_PREFIX: &str = "syn_flood_memory";
 /// Number of connections whose memory is measured.
 const FLOW_COUNT: u32 = 1_000_000;
-/// Number of flows to create before measuring the baseline memory usage, so that the baseline
-/// includes the initial tables and other fixed costs.
+/// Number of flows to create before the baseline memory usage is measured. With these flows, the
+/// baseline includes the initial tables and other fixed costs.
 const FLOWS_BEFORE_BASELINE_MEASUREMENT: u32 = 1000;
 /// Number of SYNs in a flood, each from a different client. This is twice the flow table's
 /// capacity.

@@ -109,8 +109,8 @@ impl BalancerHost {
         ipv4_address(10, 20, 0, 150 + self.address_last_octet_offset)
     }
 
-    /// Returns the client's address for `nat-transparent`. The server routes replies to this
-    /// address through this balancer.
+    /// Returns the client address that is used with `nat-transparent`. The server's route to that
+    /// address goes through this balancer.
     fn client_address_for_transparent_nat(&self) -> IpAddr {
         ipv4_address(192, 0, 2, 40 + self.address_last_octet_offset)
     }
@@ -184,8 +184,8 @@ impl BenchNetwork {
                     &[INSIDE_BACKEND_ADDRESS],
                 );
                 // All balancers can use the same backend port here. A `nat-transparent` backend
-                // port may belong to only one service, but each balancer checks that only for its
-                // own services.
+                // port may belong to only one service, but each balancer applies this rule only to
+                // its own services.
                 data_path::add_service(
                     &mut plan,
                     vip,
@@ -390,9 +390,9 @@ pub(super) fn start_haproxy(
     options: &str,
 ) -> Result<Process> {
     let config = lab.dir().join("haproxy.cfg");
-    // `maxconn` must cover the few hundred connections that each round of `wire_connections`
-    // abandons, because HAProxy stops accepting at the limit. A higher value would need more than
-    // 20 000 file descriptors.
+    // Each round of `wire_connections` abandons a few hundred connections. `maxconn` must allow for
+    // them, because HAProxy stops accepting at the limit. A higher value would need more than 20
+    // 000 file descriptors.
     let mut text = format!(
         "global\n    maxconn 7900\n    nbthread 2\n\
          defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 60s\n    timeout server 60s\n    option splice-auto\n{options}\

@@ -45,14 +45,14 @@ const NEW_FLOWS_PER_ROUND: u32 = 100_000;
 const NEW_FLOWS_PER_BATCH: u32 = 4096;
 /// Number of timed batches in a benchmark round. Each batch measures every kind of packet in turn.
 const TIMED_BATCHES_PER_ROUND: u32 = 16;
-/// How long the flows that the benchmark inserts in advance appear to have been idle.
+/// The simulated idle time of the flows that the benchmark preloads.
 const PRELOADED_FLOW_IDLE_TIME: Duration = Duration::from_secs(1);
 /// The `Flow::encoded_state` value of an established flow whose backend has replied.
 const ESTABLISHED_STATE_BITS: u8 = 0x61;
 const OWN_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xaa];
 const GROUP_ID: u32 = 1;
-/// Index of the flow filter that the benchmark's service uses. The filter is a bitmap of flow
-/// hashes that lets the eBPF program skip the lookup for untracked flows.
+/// Index of the flow filter for the benchmark's service. The filter is a bitmap of flow hashes. It
+/// lets the eBPF program skip the flow table lookup for untracked flows.
 const TRACKED_FLOW_FILTER_INDEX: u32 = 0;
 pub(super) const SYN: u8 = 0x02;
 pub(super) const ACK: u8 = 0x10;
@@ -61,8 +61,8 @@ pub(super) const ACK: u8 = 0x10;
 pub(super) const XDP_PASS: u32 = 2;
 pub(super) const XDP_TX: u32 = 3;
 
-/// Measures all modes with each count in `flows`, a subset of [`FLOW_COUNTS`], in `runs` rounds of
-/// `packets` packets each.
+/// Measures all modes for each flow count in `flows`, which is a subset of [`FLOW_COUNTS`]. Each
+/// measurement has `runs` rounds of `packets` packets.
 ///
 /// # Errors
 /// Fails if the kernel rejects the eBPF program or the program does not forward the packets.
@@ -225,8 +225,8 @@ impl LoadedProgram {
         Ok(())
     }
 
-    /// Prepares reply packets from a backend to `flows` clients, and a route to those clients. In
-    /// full NAT, each flow gets its own SNAT port, counting up from the lowest.
+    /// Prepares a backend's reply packets to `flows` clients, and adds a route to those clients. In
+    /// full NAT, the flows get consecutive SNAT ports, starting with the lowest port.
     pub(super) fn prepare_backend_reply_packets(&self, flows: u32) -> Result<Bench> {
         let maps = self.ebpf_program.maps();
         let any: IpAddr =
@@ -362,9 +362,9 @@ impl LoadedProgram {
                 (_, false) => &[("established", ACK, XDP_TX), ("new", SYN, XDP_TX)],
                 (_, true) => &[("established", ACK, XDP_TX)],
             };
-            // In full NAT, measure SYNs and packets of established flows separately instead of
-            // interleaving them. The SYNs would evict the established flows from the CPU caches,
-            // and the report needs no ratio between the two.
+            // In full NAT, measure SYNs separately from the packets of established flows.
+            // Interleaved SYNs would evict the established flows from the CPU caches. The report
+            // does not need a ratio between the two results.
             let together = if self.forwarding_mode == Mode::Nat { 1 } else { kinds.len() };
             let mut values = Vec::new();
             for kinds in kinds.chunks(together) {
@@ -391,8 +391,8 @@ impl LoadedProgram {
         Ok(lines)
     }
 
-    /// Warms up by sending one packet per flow, repeating until the flow cache is large enough for
-    /// all of them. This models established flows that have been active for a while.
+    /// Warms up by sending one packet per flow. This repeats until the flow cache is large enough
+    /// for all flows. The result models established flows that have been active for a while.
     pub(super) fn warm_up(&self, harness: &EbpfTestHarness, bench: Bench, expected: u32) -> Result<()> {
         loop {
             time_program_and_check_action(harness, &bench, self.program_fd()?, bench.flows, expected)?;
@@ -554,7 +554,7 @@ fn build_forwarding_plan(mode: Mode, v6: bool, in_transition: bool) -> Forwardin
 /// Returns a SYN from the first client that has no pre-populated flow.
 fn syn_from_new_client(v6: bool) -> [u8; 96] {
     let mut frame = tcp_segment_of_first_flow(v6, SYN);
-    // Use a client address that none of the flows inserted in advance has.
+    // Use a client address that differs from those of all preloaded flows.
     frame[if v6 { 35 } else { 27 }] = 0x80;
     frame
 }

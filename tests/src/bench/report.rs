@@ -24,8 +24,8 @@ pub struct BenchResult {
     pub runs: usize,
     /// Name of the result that this one is compared with.
     pub peer: Option<String>,
-    /// This result relative to its baseline (`peer`). The ratio is computed for each benchmark
-    /// round, and this is the median.
+    /// The ratio of this result to its baseline (`peer`). It is the median of the ratios of the
+    /// individual benchmark rounds.
     pub ratio: Option<f64>,
 }
 

@@ -8,8 +8,8 @@ use komainu_packet::plan::Mode;
 use super::program::{LoadedProgram, METRIC_PREFIX, XDP_TX};
 use super::report::BenchResult;
 
-/// Flow counts to measure. One backend and one SNAT address support at most as many flows as there
-/// are ports.
+/// Flow counts to measure. With one backend and one SNAT address, the number of SNAT ports limits
+/// the number of flows.
 const FLOW_COUNTS: [u32; 2] = [1, 10_000];
 
 /// Measures both NAT modes in `runs` rounds of `packets` packets each.

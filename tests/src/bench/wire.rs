@@ -1,5 +1,5 @@
-//! Measures packets and connections per second through a data path, with frames circulating between
-//! an XDP program at one end of a veth pair and the data path at the other.
+//! Measures packets and connections per second through a data path. Frames circulate over a veth
+//! pair, with an XDP program at one end and the data path at the other.
 //!
 //! The XDP program (`tests/bpf/wire.c`) acts as all clients and servers and turns each received
 //! frame into the next one to send. No traffic generator uses CPU time or waits for system calls,
@@ -37,13 +37,13 @@ const GENERATOR_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
 const BALANCER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 const BACKEND_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11));
 const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
-/// The SNAT address. Its ports can be reused for each of the [`BACKEND_COUNT`] backends, which is
-/// enough for all connections of a run.
+/// The SNAT address. Each of its ports can be used once for each of the [`BACKEND_COUNT`] backends.
+/// That is enough for all connections of a run.
 const SNAT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 150));
 /// Number of backends in benchmarks with many connections. Full NAT needs one SNAT port per
 /// connection to a backend, so a single backend would run out of ports.
 const BACKEND_COUNT: u8 = 64;
-/// Maximum number of established connections for which a single backend is used.
+/// A benchmark uses a single backend if it has at most this many established connections.
 const MAX_SINGLE_BACKEND_FLOWS: u32 = 10_000;
 /// Source network of the flows, from the benchmarking range (RFC 2544 appendix C.2.2). The XDP
 /// program fills in the lower 16 bits.
@@ -57,7 +57,7 @@ const HEADERS_LEN: usize = 54;
 const HEADER_TEMPLATE_LEN: usize = 56;
 /// Minimum Ethernet frame size, excluding the frame check sequence.
 const FRAME_LEN: usize = HEADERS_LEN + TCP_PAYLOAD_LEN;
-/// Length of each client segment's payload, which identifies the client.
+/// Payload length of a client's TCP segment. The payload identifies the client.
 const TCP_PAYLOAD_LEN: usize = 6;
 /// UDP payload size that yields a frame of `FRAME_LEN` bytes.
 const UDP_PAYLOAD_LEN: usize = FRAME_LEN - 42;
@@ -69,8 +69,8 @@ const FRAMES_IN_FLIGHT: u32 = 240;
 /// A lease duration that covers the whole benchmark. The CPU is too busy for a thread to renew a
 /// shorter lease.
 const LEASE_DURATION: Duration = Duration::from_secs(24 * 3600);
-/// HAProxy options that propagate client resets and quickly time out connections abandoned at the
-/// end of a round.
+/// HAProxy options for the benchmark. They pass client resets on to the backend. They also set a
+/// short timeout for the connections that a round leaves unfinished.
 const HAPROXY_OPTIONS: &str = "    option nolinger\n    retries 0\n    timeout connect 1s\n";
 /// Interval for checking that frames are still circulating.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -112,9 +112,9 @@ pub enum TrafficLoad {
     /// ACKs of this many established connections (1..=2^31), in random order.
     EstablishedConnections(u32),
     /// New connections, each consisting of a handshake and a reset. With Komainu, every connection
-    /// has a different address and port. With nftables and IPVS, addresses and ports are reused to
-    /// stay below the machine-wide conntrack limit. The kernel still creates a new entry each time,
-    /// because the previous connection was reset.
+    /// has a different address and port. The nftables and IPVS benchmarks reuse addresses and ports
+    /// to stay below the machine-wide conntrack limit, but each connection still creates a new
+    /// entry because the previous one was reset.
     NewConnections,
 }
 
@@ -160,8 +160,8 @@ impl Forwarder {
                 vec![Forwarder::XdpReflector, Forwarder::TcReflector, Forwarder::Nftables]
             }
             // The reflector programs only send frames back, so they cannot establish connections.
-            // HAProxy is measured only for new connections, because it generates its own segments
-            // and so has no comparable packet rate.
+            // HAProxy is measured only for new connections. It generates its own TCP segments, so
+            // its packet rate is not comparable.
             TrafficLoad::NewConnections => {
                 vec![Forwarder::Nftables, Forwarder::Haproxy, Forwarder::PersistentNat]
             }
@@ -187,8 +187,8 @@ impl Forwarder {
         paths
     }
 
-    /// Returns the forwarding implementations that are measured on one CPU and on two. The first is
-    /// a baseline that shows how well the machine itself scales.
+    /// Returns the forwarding implementations for the benchmark that compares one CPU with two. The
+    /// first implementation is a baseline that shows how well the machine itself scales.
     pub fn forwarders_for_cpu_scaling_benchmark(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
             TrafficLoad::EstablishedConnections(_) => vec![Forwarder::XdpReflector],
@@ -215,10 +215,10 @@ impl Forwarder {
         Ok(check(lab.host("lb")).err().map(|error| format!("{error:#}")))
     }
 
-    /// Returns the baselines for this forwarder. The usual baselines are nftables, HAProxy, and an
-    /// eBPF program at the same hook that only reflects frames. Komainu is also compared with the
-    /// nftables flowtable and the corresponding IPVS mode. A data path with persistence is compared
-    /// with the same data path without it.
+    /// Returns the baselines for this forwarder: usually nftables, HAProxy, and an eBPF reflector
+    /// program at the same hook. Komainu is also compared with the nftables flowtable and the
+    /// corresponding IPVS mode. A data path with persistence is compared with the same data path
+    /// without persistence.
     pub fn baseline_forwarders(self) -> Vec<Forwarder> {
         let floor = match self {
             Forwarder::Komainu(DataPathKind::Xdp, _) => Some(Forwarder::XdpReflector),
@@ -339,9 +339,9 @@ impl XdpGeneratorBenchmark {
                 attach_xdp(programs, "pass", balancer)?;
             }
             let data_path = balancer.run_in_namespace(|| -> Result<SharedPacketDataPath> {
-                // Pin this thread, so that the data path's threads inherit its CPU affinity. The
-                // exception is the new-connection benchmark with `CpuLayout::ForwardOnCpuZero`,
-                // where full NAT needs a second CPU for those threads.
+                // Pin this thread, so that the data path's threads inherit its CPU affinity. Skip
+                // this in the new-connection benchmark with `CpuLayout::ForwardOnCpuZero`. In that
+                // benchmark, full NAT needs a second CPU for the data path's threads.
                 if load != TrafficLoad::NewConnections || layout != CpuLayout::ForwardOnCpuZero {
                     pin_to_cpus(0..layout.forwarding_cpu_count())?;
                 }
@@ -475,8 +475,8 @@ impl XdpGeneratorBenchmark {
         Ok(received as f64 / took.as_secs_f64())
     }
 
-    /// Returns the number of packets that missed the flowtable and were routed normally. Returns 0
-    /// in every benchmark other than the flowtable benchmark with established connections.
+    /// Returns the number of packets that missed the flowtable and were routed normally. Only the
+    /// flowtable benchmark with established connections counts them. All other benchmarks get 0.
     fn flowtable_misses(&self) -> Result<u64> {
         match (self.forwarder, self.traffic_load) {
             (Forwarder::Flowtable, TrafficLoad::EstablishedConnections(_)) => {
@@ -486,9 +486,9 @@ impl XdpGeneratorBenchmark {
         }
     }
 
-    /// Keeps frames looping between the XDP traffic generator and the data path until `done`
-    /// returns true. `done` receives the increase of the generator's counter `which` and the
-    /// elapsed time. Returns the final values of both.
+    /// Circulates frames between the XDP traffic generator and the data path until `done` returns
+    /// true. `done` receives two arguments: how much the generator's counter `which` has grown, and
+    /// the elapsed time. Returns the final values of these arguments.
     fn run_traffic_generator_until(
         &mut self,
         order: GeneratorMode,
@@ -509,9 +509,9 @@ impl XdpGeneratorBenchmark {
             if done(received, took) {
                 break (received, took);
             }
-            // Inject new frames if the loop has run empty because the data path or proxy dropped
-            // them. With a single receive queue, check the counters of all CPUs, because any CPU
-            // may process that queue.
+            // Inject new frames if the data path or the proxy has dropped all circulating frames.
+            // With a single receive queue, check the counters of all CPUs, because any CPU may
+            // process that queue.
             for (cpu, (count, previous)) in counts.iter().zip(&last).enumerate().take(cpus) {
                 let has_stopped = if cpus == 1 { counts == last } else { count == previous };
                 if has_stopped {
@@ -542,8 +542,8 @@ impl XdpGeneratorBenchmark {
         self.lab.host("lb").run_in_namespace(|| {
             pin_to_cpus(cpu..cpu + 1)?;
             let socket = UdpSocket::bind((BALANCER_ADDRESS, 0))?;
-            // Send many datagrams per call (udp(7), UDP_SEGMENT), because after each call the
-            // kernel spends milliseconds on the frames already circulating.
+            // Send many datagrams per call (udp(7), UDP_SEGMENT). After each call, the kernel
+            // spends milliseconds processing the frames that are already circulating.
             setsockopt(&socket, UdpGsoSegment, &(UDP_PAYLOAD_LEN as i32))?;
             for _ in 0..FRAMES_IN_FLIGHT / DATAGRAMS_PER_SEND {
                 socket.send_to(
@@ -571,8 +571,8 @@ impl Drop for XdpGeneratorBenchmark {
     }
 }
 
-/// Gives the host's veth device two queues, and makes CPUs 0 and 1 send on one each. A frame then
-/// stays on its CPU, as with receive-side scaling on a NIC.
+/// Gives the host's veth device two queues. CPU 0 sends on one queue and CPU 1 on the other. A
+/// frame then stays on its CPU, as with receive-side scaling on a NIC.
 fn add_queue_per_cpu(host: &Host) -> Result<()> {
     // Mount a new sysfs, because sysfs shows only the interfaces of the network namespace in which
     // it was mounted.
@@ -629,8 +629,8 @@ fn topology() -> Topology {
     }
 }
 
-/// Returns the headers of a client ACK with `payload` bytes of payload. The checksums are correct
-/// while the fields that identify the client are zero.
+/// Returns the headers of a client ACK that carries `payload` bytes. The fields that identify the
+/// client are zero, and the checksums are computed for those zero values.
 fn header_template(from: [u8; 6], to: [u8; 6], payload: usize) -> [u8; HEADER_TEMPLATE_LEN] {
     let mut t = [0; HEADER_TEMPLATE_LEN];
     t[..6].copy_from_slice(&to);

@@ -63,11 +63,10 @@ const CPU_SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
     ("scaling_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
     ("scaling_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
 ];
-/// In the `wire_packets` benchmarks, each data path is measured this many times for each run that
-/// `--runs` requests.
+/// Number of rounds per run for the `wire_packets` benchmarks. `--runs` sets the number of runs.
 const PACKET_ROUNDS_PER_RUN: usize = 10;
-/// Number of rounds per run for `wire_connections`. They are fewer and longer, because a proxy
-/// needs time to ramp up.
+/// Number of rounds per run for `wire_connections`. This benchmark uses fewer and longer rounds
+/// than `wire_packets`, because a proxy needs time to ramp up.
 const CONNECTION_ROUNDS_PER_RUN: usize = 2;
 /// Duration of the idle CPU measurement.
 const IDLE_DURATION: Duration = Duration::from_secs(3);

@@ -55,7 +55,8 @@ struct Options {
     write_markdown_page: bool,
 }
 
-/// A running cluster under load, reused for consecutive cases with the same requirements.
+/// A running cluster under load. Consecutive chaos cases reuse it if they have the same
+/// requirements.
 struct ClusterUnderLoad {
     requirements: LabRequirements,
     // The clients. This field is declared first, so that their connections are closed before the

@@ -1,6 +1,6 @@
-//! Runs a data path and its lease renewal thread in a separate process, for tests that pause or
-//! kill a process. `lane-child PORT LANE` serves `komainu_tests::lane::dsr_plan(PORT)` on `eth0` in
-//! its network namespace until it is killed.
+//! Runs a data path and its lease renewal thread in a separate process, so that tests can pause or
+//! kill them. `lane-child PORT LANE` serves `komainu_tests::lane::dsr_plan(PORT)` on `eth0` in the
+//! current network namespace. The process runs until it is killed.
 
 use std::process::ExitCode;
 

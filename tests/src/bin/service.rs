@@ -63,8 +63,9 @@ fn run_selected_cases() -> Result<Option<CaseCounts>> {
             _ => bail!("unknown option {arg}\n{USAGE}"),
         }
     }
-    // Find the binary before changing the mount namespace. If this executable is on a separate file
-    // system, its path would afterwards be truncated at the mount point.
+    // Find the Komainu binary before changing the mount namespace. The search starts from this
+    // executable's path. If the executable is on a separate file system, the change truncates that
+    // path at the mount point.
     let binary = find_binary_under_test()?;
     enter_private_mount_namespace().context("failed to create a mount namespace: run this as root")?;
     komainu_lab::clean_up_on_signals();

@@ -35,9 +35,9 @@ const OUTPUT_DIR: &str = "target/vm";
 /// The default lease duration when the VMs run without KVM. It is long because emulated VMs on two
 /// CPUs sometimes stall for 80 ms.
 const EMULATED_LEASE_MS: u64 = 400;
-/// The range of accepted lease durations. The minimum keeps the heartbeat interval, a quarter of
-/// the lease, valid under the `[timing]` rules. The maximum ensures that the lease expires during a
-/// VM pause of a few seconds.
+/// The range of accepted lease durations. The heartbeat interval is a quarter of the lease, and the
+/// minimum keeps that interval valid under the `[timing]` rules. The maximum ensures that the lease
+/// expires during a VM pause of a few seconds.
 const LEASE_RANGE_MS: std::ops::RangeInclusive<u64> = 25..=2000;
 
 #[derive(Debug)]

@@ -72,10 +72,10 @@ pub enum ChaosCase {
 /// VIP never has two owners and has one owner at the end.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PassCriteria {
-    /// Time limit for ending a split brain after the fault is repaired. It is set only if the pair
-    /// policy allows two VIP owners during this chaos case.
+    /// A split brain must end within this time after the fault is repaired. The limit is set only
+    /// if the pair policy allows two VIP owners during this chaos case.
     pub split_brain_limit: Option<Duration>,
-    /// Upper limit for the median, over all rounds, of each round's longest outage.
+    /// Upper limit for the median outage. Each round contributes its longest outage to the median.
     pub median_outage_limit: Option<Duration>,
     /// Limit for the longest outage in any round.
     pub max_outage_limit: Option<Duration>,
@@ -258,9 +258,10 @@ impl ChaosCase {
         let ms = |n| Some(Duration::from_millis(n));
         let live = PassCriteria { connections_must_survive: true, ..PassCriteria::default() };
         let bounds = match self {
-            // Killing the owner should cause a faster failover than a power failure, because the
-            // crash monitor process notifies the peers (see `outage_targets`). Both cases still
-            // share one limit, because the failover is equally slow without that notification.
+            // Failover should be faster after a killed process than after a power failure, because
+            // the crash monitor process notifies the peers (see `outage_targets`). Without that
+            // notification, both failovers take equally long. The two cases therefore share one
+            // limit.
             ChaosCase::KillOwner | ChaosCase::PowerOff => {
                 PassCriteria { median_outage_limit: ms(200), max_outage_limit: ms(350), ..live }
             }
@@ -315,9 +316,9 @@ impl ChaosCase {
     pub fn applies_to_cluster(self, cluster_type: ClusterType) -> bool {
         let needs_witness = matches!(
             self,
-            // These cases do not apply to a two-node cluster. It has no witness, and its Raft
-            // leader is also the VIP owner. It also writes every change to both disks, so no change
-            // is possible while one disk is faulty.
+            // These cases do not apply to a two-node cluster. Such a cluster has no witness, and
+            // its Raft leader is also the VIP owner. Every change must reach both disks, so one
+            // faulty disk blocks all changes.
             ChaosCase::KillLeader
                 | ChaosCase::KillWitness
                 | ChaosCase::KillLeaderInApply

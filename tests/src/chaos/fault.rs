@@ -21,8 +21,8 @@ use super::preload::{FSYNC_DELAY_FILE, WallClockControl};
 use super::product::ProductUnderTest;
 use crate::GROUP_NAME;
 
-/// The time within which a single owner must serve clients again after a fault, and again after its
-/// repair.
+/// After a fault, a single owner must serve clients again within this time. The same limit applies
+/// after the fault is repaired.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of datagrams that must be answered before service counts as restored.
 const REPLIES_TO_CONFIRM_RECOVERY: u64 = 200;
@@ -32,8 +32,8 @@ const KILLED_NODE_DOWNTIME: Duration = Duration::from_millis(600);
 const PARTITION_DURATION: Duration = Duration::from_secs(2);
 /// How long a switch port drops all traffic. The VIP must have moved by then.
 const BLOCKED_PORT_DURATION: Duration = Duration::from_secs(5);
-/// How long the memory pressure lasts, and how long to wait before restarting the memory-consuming
-/// process after it was killed.
+/// The duration of the memory pressure, and the delay before a killed memory hog process is
+/// restarted.
 const MEMORY_PRESSURE_DURATION: Duration = Duration::from_secs(2);
 const MEMORY_HOG_RESTART_DELAY: Duration = Duration::from_millis(100);
 /// How long disks are full or slow.
@@ -140,9 +140,9 @@ impl ChaosCaseRound<'_> {
         witness.unwrap_or_else(|| self.other_balancer.clone())
     }
 
-    /// Leaves the fault in place for the duration `least` or for the load balancer's reaction time,
-    /// whichever is longer. Then waits until clients are served again. That second wait is skipped
-    /// if the outage is expected to last until the fault is repaired.
+    /// Leaves the fault in place for `least` or for the load balancer's reaction time, whichever is
+    /// longer. Then waits until clients are served again. If the outage is expected to last until
+    /// the repair, the function does not wait for clients to be served.
     fn wait_with_fault_active(&self, least: Duration) -> Result<()> {
         let until = self.injected_at + least.max(self.product_under_test.fault_reaction_time());
         std::thread::sleep(until.saturating_duration_since(Instant::now()));
@@ -400,8 +400,8 @@ impl ChaosCaseRound<'_> {
         }
         self.non_fatal_observations.push(format!("memory ran out {killed} times"));
         self.wait_until_served()?;
-        // The OOM killer may pick the daemon instead if it allocates at that moment. Restart it, as
-        // systemd would.
+        // The OOM killer may kill the daemon instead of the memory hog, if the daemon is allocating
+        // memory at that moment. Restart the daemon, as systemd would.
         match komainu_cluster(self.product_under_test)?.node_process(node).try_wait() {
             None => Ok(()),
             Some(status) if status.signal() == Some(Signal::SIGKILL as i32) => {

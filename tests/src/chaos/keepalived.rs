@@ -125,7 +125,7 @@ impl KeepalivedPair {
             // redirects.
             host.set_sysctl(&format!("ipv4/conf/{key}/send_redirects"), "0")?;
         }
-        // Relax TCP connection tracking, so that after a failover this node accepts packets of
+        // Relax TCP connection tracking. After a failover, this node must accept packets of
         // connections that were opened through the other node.
         host.set_sysctl("netfilter/nf_conntrack_tcp_be_liberal", "1")?;
         std::fs::write(dir.join("keepalived.conf"), self.keepalived_conf(name, priority, lines))?;
@@ -239,8 +239,8 @@ impl KeepalivedPair {
         }
     }
 
-    /// Returns the time after which a backup takes over without advertisements (RFC 5798 §6.1, with
-    /// the skew rounded up), plus a margin.
+    /// Returns how long a VRRP backup waits for advertisements before it takes over (RFC 5798
+    /// §6.1). The result rounds the skew time up and adds a margin.
     fn takeover_time(&self) -> Duration {
         Duration::from_millis(self.advert_interval.0) * 4 + Duration::from_millis(200)
     }

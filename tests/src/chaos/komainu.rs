@@ -23,9 +23,9 @@ use crate::GROUP_NAME;
 pub const NAT_PORT: u16 = 7007;
 /// Health check settings. They are relaxed, because the health checks are not being measured.
 pub(crate) const HEALTH_CHECK_TOML: &str = "type = \"http\"\npath = \"/healthz\"\nport = 8080\ninterval_ms = 500\ntimeout_ms = 400\nrise = 2\nfall = 3\n";
-/// TCP idle timeout, which also determines how long the Maglev table transition after a backend
-/// change lasts. It is short so that rounds do not wait long, but longer than any pause on the
-/// measured connections.
+/// The TCP idle timeout. It also sets the duration of the Maglev table transition after a backend
+/// change. The value is short to keep the rounds fast, but exceeds any pause on the measured
+/// connections.
 const TCP_IDLE_TIMEOUT_CONFIG_LINE: &str = "tcp_idle_ms = 8000";
 /// Timeout for the transition from the old Maglev table to the new one after a backend change. The
 /// test measures connections only after the transition, because the standby may lack some flows
@@ -33,7 +33,7 @@ const TCP_IDLE_TIMEOUT_CONFIG_LINE: &str = "tcp_idle_ms = 8000";
 const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Number of backends per service. The lab has one more for cases that add a backend.
 const BACKENDS_PER_SERVICE: u8 = 3;
-/// tmpfs size of a data directory that a case will fill.
+/// The size of the tmpfs data directory for chaos cases that fill the disk.
 const SMALL_DISK_MOUNT_OPTION: &str = "size=48m";
 /// Time within which the cluster reacts to a fault, with either timing profile.
 const FAULT_REACTION_TIME: Duration = Duration::from_millis(600);
@@ -200,9 +200,9 @@ pub(crate) fn port_for_mode(mode: &str) -> u16 {
     }
 }
 
-/// Caps the TCP retransmission timeout at one second (Linux 6.15 and later), so that connections do
-/// not wait out an exponential backoff after an outage. This does not affect whether a connection
-/// survives.
+/// Caps the TCP retransmission timeout at one second (Linux 6.15 and later). Connections then
+/// resume soon after an outage, without a long exponential backoff. The cap does not affect whether
+/// a connection survives.
 pub(crate) fn cap_tcp_retransmission_timeout(lab: &Lab) -> Result<()> {
     for (_, host) in lab.hosts() {
         // Older kernels have no such setting.

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-/// Bytes that the cgroup's processes may allocate in addition to what they had when they joined.
+/// The cgroup's memory limit in bytes. Memory that a process allocated before it joined the cgroup
+/// does not count.
 const MEMORY_LIMIT: u64 = 64 << 20;
 /// Prefix of the cgroup's name. The PID of the creating process follows it.
 const CGROUP_PREFIX: &str = "komainu-chaos-";

@@ -98,7 +98,8 @@ impl WallClockControl {
         Ok(self.file.write_all_at(&i64::from(pid).to_ne_bytes(), 0)?)
     }
 
-    /// Corrects the clock and returns how often it was read while it was wrong.
+    /// Corrects the wall clock. Returns how many times the process read the clock while it was set
+    /// back.
     ///
     /// # Errors
     /// Fails if the control file cannot be read or written.

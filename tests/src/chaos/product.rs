@@ -44,7 +44,7 @@ pub trait ProductUnderTest {
     /// Kills a node's process with SIGKILL. Returns the time just before the signal.
     fn kill(&mut self, node: &str) -> Instant;
 
-    /// Like `kill`, but prevents the node from notifying its peers that it has died.
+    /// Like `kill`, but the peers receive no crash notification from the node.
     fn kill_without_notifying_peers(&mut self, node: &str) -> Instant {
         self.kill(node)
     }

@@ -119,8 +119,8 @@ pub struct CaseResult {
     pub connections_by_mode: Vec<ConnectionTotals>,
     /// Longest time in a round in which two hosts answered for one address.
     pub two_owners_ms: u64,
-    /// The longest time that a split brain continued after the repair of a network fault began. In
-    /// a split brain, two hosts answer for the same address.
+    /// The longest time that a split brain continued, measured from the start of the network
+    /// repair. In a split brain, two hosts answer for the same address.
     #[serde(rename = "two_owners_after_ms")]
     pub two_owners_after_repair_ms: u64,
     /// Mean duration of a round, excluding the time to build the lab. Older results lack this
@@ -273,7 +273,7 @@ impl CaseResult {
     /// Returns whether this result belongs to the chaos case `case` and the tested configuration
     /// `subject`.
     pub fn matches(&self, case: ChaosCase, subject: &BalancerSetupUnderTest) -> bool {
-        // A result that was measured with the data path setting `auto` also matches the data path
+        // If the data path setting was `auto`, the result also matches the name of the data path
         // that was actually selected.
         let names = [
             self.active_data_path.as_deref().filter(|_| self.keepalived_label.is_none()),

@@ -32,8 +32,8 @@ const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(8);
 const MIN_SINGLE_OWNER_DURATION: Duration = Duration::from_millis(150);
 /// Maximum number of client outages recorded per round.
 const MAX_RECORDED_OUTAGES: usize = 12;
-/// A host has stopped answering for a VIP after this long without a reply. Probes are sent every
-/// few milliseconds.
+/// If a host sends no reply for this long, it counts as no longer answering for the VIP. Probes are
+/// sent every few milliseconds.
 const VIP_REPLY_SILENCE_THRESHOLD: Duration = Duration::from_millis(30);
 /// Maximum number of ownership periods recorded per round.
 const MAX_OWNERSHIP_PERIODS: usize = 60;
@@ -107,8 +107,8 @@ pub struct RoundResult {
     /// Whether the owner was also the Raft leader. `None` for keepalived.
     #[serde(rename = "owner_led")]
     pub owner_was_leader: Option<bool>,
-    /// Longest outage from the fault to the end of the round, for a client that sends one datagram
-    /// per millisecond.
+    /// The longest outage between the fault and the end of the round. The measuring client sends
+    /// one datagram per millisecond.
     pub gap_ms: u64,
     /// The first outage after the fault, which the fault itself caused. Later outages have other
     /// causes, such as a returning node.
@@ -130,7 +130,8 @@ pub struct RoundResult {
     pub crowds: Vec<ConnectionPoolResult>,
     /// Longest time that two hosts answered for one address.
     pub two_owners_ms: u64,
-    /// How long two hosts kept answering for one address after the repair of a network fault began.
+    /// How long two hosts kept answering for the same address, measured from the start of the
+    /// network repair.
     pub two_owners_after_ms: u64,
     /// Which node answered for the VIP, and when.
     #[serde(rename = "wire")]

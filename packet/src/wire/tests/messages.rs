@@ -104,7 +104,7 @@ fn icmp_errors_are_truncated_to_the_maximum_length() {
     assert_eq!(icmp_error_frame(IcmpErrorKind::Prohibited, true, &[0x45; 3000]).len(), 14 + 1280);
 }
 
-/// Each reset must match the response of a host without the connection (RFC 9293 §3.10.7.1).
+/// Each reset must match what a host sends for an unknown connection (RFC 9293 §3.10.7.1).
 #[test]
 fn tcp_resets_follow_rfc_9293() {
     let answer = |flags: Flags, seq: u32, ack: u32, payload_len: usize| {

@@ -24,8 +24,8 @@ struct FrameSpec {
     tos: u8,
     ports: (u16, u16),
     l4: L4,
-    /// The length of the IP options. For IPv4 it counts no-operation options in units of 4 bytes.
-    /// For IPv6 it counts destination options in units of 8 bytes.
+    /// The length of the IP options. IPv4 uses no-operation options, and the unit is 4 bytes. IPv6
+    /// uses destination options, and the unit is 8 bytes.
     options_len_units: u8,
     hop_by_hop: bool,
     payload: Vec<u8>,
@@ -111,8 +111,8 @@ impl FrameSpec {
     }
 }
 
-/// Checks that etherparse accepts every frame that `dissect` accepts, and that both parse it
-/// identically.
+/// Compares `dissect` with etherparse. If `dissect` accepts a frame, etherparse must accept it too
+/// and produce the same result.
 fn compare_with_etherparse(frame: &[u8]) -> Result<(), TestCaseError> {
     let Ok(ours) = dissect(frame) else { return Ok(()) };
     let NetworkLayer::Ip(ip) = ours.network_layer else { return Ok(()) };

@@ -11,8 +11,9 @@ use komainu_tests::http_service;
 
 use crate::speed::{Client, SERVER_PORT, benchmark_and_compare_clients, measure_keep_alive, start_backend};
 
-/// Three sites with the same backend: with basic authentication, without authentication, and with
-/// an external authentication service that responds immediately.
+/// The host names of three sites that share one backend. The first site uses basic authentication,
+/// and the second uses none. The third uses an external authentication service that responds
+/// immediately.
 const SITE_HOST_NAMES: [&str; 3] = ["users.example", "open.example", "auth.example"];
 /// The hash of the password `komainu`, from `openssl passwd -6`.
 const PASSWORD_HASH: &str =

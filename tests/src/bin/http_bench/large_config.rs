@@ -20,7 +20,7 @@ const CERTIFICATE_COUNT: usize = 200;
 const HOSTS_PER_CERTIFICATE: usize = 5;
 /// Number of services over which the host names are spread.
 const SERVICE_COUNT: usize = 10;
-/// Time that `apply` may take in addition to HAProxy's own time to load the configuration.
+/// `apply` may take this much longer than HAProxy alone needs to load the configuration.
 const APPLY_OVERHEAD_LIMIT: Duration = Duration::from_secs(1);
 
 /// Applies a configuration with 1000 host names, and then one with additional names. Fails if

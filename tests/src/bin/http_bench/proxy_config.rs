@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use komainu_tests::vip;
 
-/// Copies the configuration of the HAProxy process `proxy`, with the files that it refers to, into
-/// `to`. The copy listens directly on the VIP. Returns the path of the copied configuration.
+/// Copies the configuration of the HAProxy process `proxy` and all referenced files into the
+/// directory `to`. The copy is changed to listen directly on the VIP. Returns the path of the
+/// copied configuration.
 pub fn copy_proxy_config(proxy: i32, to: &Path) -> Result<PathBuf> {
     let command = fs::read_to_string(format!("/proc/{proxy}/cmdline"))?;
     let config =

@@ -1,5 +1,5 @@
-//! Compares HTTPS through the VIP with standalone HAProxy, both directly and behind a plain DNAT
-//! rule.
+//! Compares HTTPS through Komainu's VIP with a standalone HAProxy. Clients reach the standalone
+//! HAProxy either directly or through a plain DNAT rule.
 //!
 //! Three labs with the same topology run side by side, and `wrk` and `ab` load them in turn. The
 //! first runs a Komainu cluster. In the other two, the VIP is a local address of the host, and
@@ -116,8 +116,8 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Runs the load generator from each of `clients` in turn. Prints each client's median result, and
-/// its median ratio to the second client, which is the baseline.
+/// Runs the load generator from each of `clients` in turn. The second client is the baseline.
+/// Prints each client's median result and its median ratio to the baseline.
 pub fn benchmark_and_compare_clients(
     name: &str,
     load: LoadGenerator,

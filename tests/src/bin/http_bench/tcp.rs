@@ -1,5 +1,6 @@
-//! Compares a service in mode `tcp` with standalone HAProxy that runs the same configuration, with
-//! and without source IP persistence. The clients send plain HTTP, which the proxy does not parse.
+//! Compares a service in mode `tcp` with a standalone HAProxy that runs the same configuration. The
+//! comparison runs with and without source IP persistence. The clients send plain HTTP, which the
+//! proxy does not parse.
 
 use std::net::SocketAddr;
 
