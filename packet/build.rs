@@ -1,5 +1,5 @@
-//! Compiles the eBPF program with clang, once for each hook, and generates its C header of
-//! structures and constants from `abi.rs`.
+//! Compiles the eBPF program with clang, once for each hook. Also generates the program's C header
+//! from the structures and constants in `abi.rs`.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,9 @@ fn main() {
     }
 }
 
-/// Compiles the eBPF program for a hook. The value `harness` selects the helper programs for tests
-/// and benchmarks, and `fence` the programs that guard local delivery.
+/// Compiles the eBPF program for a hook. Two values of `hook` are special. `harness` selects the
+/// helper programs for tests and benchmarks, and `fence` selects the programs that guard local
+/// delivery.
 fn compile_bpf_program(hook: &str, to: &Path) {
     let clang = env::var("CLANG").unwrap_or_else(|_| "clang".to_owned());
     let source = match hook {

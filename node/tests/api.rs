@@ -31,7 +31,8 @@ impl HttpResponse {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Asserts that this is an error response with the given status and code, and returns its text.
+    /// Asserts that this is an error response with the given status and code. Returns the error
+    /// message.
     fn expect_error(&self, status: u16, code: &str) -> String {
         let json = self.json();
         assert_eq!(
@@ -144,8 +145,8 @@ fn json_api_serves_calls_and_enforces_roles() {
     assert!(wrong.expect_error(400, "INVALID_ARGUMENT").starts_with("weight: is missing"), "{wrong:?}");
     let wrong = api.post("alice", "NodeDrain", &json!({ "node": "w", "drained": null }));
     assert!(wrong.expect_error(400, "INVALID_ARGUMENT").starts_with("drained: is missing"), "{wrong:?}");
-    // `curl -d` strips newlines. The error must not quote the line, which may contain password
-    // hashes.
+    // `curl -d` strips newlines, so the whole file becomes one line. The error must not quote that
+    // line, because it may contain password hashes.
     std::fs::write(&path, &document[document.find("[[").unwrap()..]).unwrap();
     let wrong = api.request(
         "alice",
@@ -179,13 +180,13 @@ fn json_api_serves_calls_and_enforces_roles() {
     assert!(described["paths"]["/v1/BackendSetAdmin"]["post"].is_object(), "{described}");
 }
 
-/// Regression test: gRPC accepted any content type, so another site's page could make a browser
-/// send a call with its user's certificate.
+/// Regression test: gRPC accepted any content type. A page on another site could therefore make a
+/// browser send a call with the user's client certificate.
 #[test]
 fn cross_site_requests_are_rejected() {
     let api = ApiFixture::start();
     let drain = r#"{ "service": "web", "backend": "be1", "admin": "draining" }"#;
-    // Write a request to drain a backend to a file, in the gRPC wire format.
+    // Create a file that holds a "drain backend" request in the gRPC wire format.
     std::fs::write(api.tls_dir.path().join("grpc"), b"\0\0\0\0\x0c\x0a\x03web\x12\x03be1\x18\x02").unwrap();
     let grpc = "/komainu.admin.v1.Admin/BackendSetAdmin";
     let json = "/v1/BackendSetAdmin";

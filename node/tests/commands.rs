@@ -213,8 +213,8 @@ fn check_config_and_measure_cpu(dir: &Path, text: &str) -> (bool, String, Durati
     (status == 0, output, time(usage.ru_utime) + time(usage.ru_stime))
 }
 
-/// Regression test: parsing took 25 s of CPU time for 20,000 backends and 102 s for 40,000, and
-/// minutes for a log file that was passed by mistake.
+/// Regression test: parsing took 25 s of CPU time for 20,000 backends, and 102 s for 40,000. It
+/// took minutes if a log file was passed by mistake.
 #[test]
 fn parse_time_is_linear_and_a_log_file_is_rejected_quickly() {
     let dir = tempfile::tempdir().unwrap();

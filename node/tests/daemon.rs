@@ -263,7 +263,8 @@ fn every_line_of_the_json_log_is_json() {
     assert!(lines.iter().any(|l| l["level"] == "DEBUG"), "the environment goes before the file");
 }
 
-/// Log lines carry a priority prefix only in the journal, so that `journalctl -p warning` works.
+/// Log lines carry a priority prefix only if they go to the journal. `journalctl -p warning` needs
+/// that prefix.
 #[test]
 fn log_lines_have_a_priority_prefix_only_in_the_journal() {
     for is_journal in [true, false] {
@@ -292,8 +293,8 @@ fn log_lines_have_a_priority_prefix_only_in_the_journal() {
 
 const ONE_GROUP_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
 
-/// Regression test: logging blocked when the reader stalled, so a stopped terminal or a full pipe
-/// blocked changes, health checks and `status`.
+/// Regression test: logging blocked when the log's reader stalled. A stopped terminal or a full
+/// pipe therefore blocked configuration changes, health checks and `status`.
 #[test]
 fn unread_log_drops_lines_without_blocking_the_daemon() {
     let fixture = DaemonFixture::new();
@@ -307,7 +308,7 @@ fn unread_log_drops_lines_without_blocking_the_daemon() {
     // Retry, because `status` omits a node's warnings if it cannot collect them in time.
     wait_until("the warning", || fixture.run_cli_ok(&["status"]).contains("[log_lines_lost]"));
 
-    // From here on the log is read again, and it reports how many lines were lost.
+    // Resume reading the log. The daemon then logs how many lines were lost.
     let stderr = daemon.0.stderr.take().unwrap();
     let mut lines = BufReader::new(stderr).lines();
     let printed = lines.find(|l| l.as_ref().unwrap().contains("lines of this log are missing here"));
@@ -334,8 +335,8 @@ fn shutdown_does_not_wait_for_a_blocked_log() {
     assert_eq!(daemon.0.wait().unwrap().code(), Some(0));
 }
 
-/// Regression test: the task that installs changes also notified systemd, and blocked when the
-/// notification socket was full.
+/// Regression test: one task both installed changes and notified systemd. That task blocked when
+/// the notification socket was full.
 #[test]
 fn full_notification_socket_does_not_block_changes() {
     let fixture = DaemonFixture::new();
@@ -397,8 +398,8 @@ fn service_without_available_backends_gets_a_warning() {
     assert!(noticed());
 }
 
-/// Regression test: a backend that was disabled and then removed received traffic again after a
-/// restore.
+/// Regression test: a backend was disabled and then removed. After a restore, it received traffic
+/// again.
 #[test]
 fn a_disabled_backend_that_is_restored_stays_disabled() {
     let fixture = DaemonFixture::new();
@@ -491,8 +492,8 @@ fn invalid_file_is_rejected_with_field_value_and_line() {
     );
 }
 
-/// Regression test: `check` accepted a node file whose data_dir held another node's store, although
-/// `run` rejected it.
+/// Regression test: `check` accepted a `data_dir` that held another node's store, although `run`
+/// rejected that directory.
 #[test]
 fn check_and_run_reject_the_store_of_another_node() {
     let fixture = DaemonFixture::new();
@@ -550,9 +551,8 @@ fn occupied_metrics_port_prevents_the_first_start() {
     assert!(!is_data_dir_populated(&fixture.path_in_temp_dir("data")), "no store was made");
 }
 
-/// Regression test: a port that was in use, or a missing certificate, kept a node from starting
-/// even though it had served clients before. The listener then came back only after another
-/// restart.
+/// Regression test: a busy port or a missing certificate prevented a node from starting, even if
+/// the node had served clients before. The listener then came back only after another restart.
 #[test]
 fn restarted_node_runs_without_unavailable_listeners_and_opens_them_later() {
     let fixture = DaemonFixture::new();

@@ -67,8 +67,8 @@ fn every_key_of_the_examples_is_documented() {
     }
 }
 
-/// A node file and a cluster configuration with an unknown key in each table. The resulting errors
-/// list the valid keys.
+/// A node file and a cluster configuration. Both have an unknown key in every table, so the
+/// resulting errors list the valid keys.
 const NODE_WITH_UNKNOWN_KEYS: &str = "zzzzzz = 1\n[service]\nzzzzzz = 1\n[inside]\nzzzzzz = 1\n[cluster]\nzzzzzz = 1\n[[cluster.peer]]\nzzzzzz = 1\n\
      [timing]\nzzzzzz = 1\n[admin]\nlisten = \"192.0.2.1:7801\"\nzzzzzz = 1\n[metrics]\nzzzzzz = 1\n[owner_hook]\nzzzzzz = 1\n[log]\nzzzzzz = 1\n";
 const CLUSTER_CONFIG_WITH_UNKNOWN_KEYS: &str = "zzzzzz = 1\n[[group]]\nzzzzzz = 1\n[[service]]\nzzzzzz = 1\n[service.health]\nzzzzzz = 1\n\

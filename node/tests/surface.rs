@@ -1,6 +1,6 @@
-//! Checks that no released interface is removed or changed: commands and options, keys of both
-//! configuration files, fields of `--json`, metrics, and every message, field and number of the
-//! `.proto` files. They are listed in `tests/golden/surface`.
+//! Checks that no released interface is removed or changed. `tests/golden/surface` lists these
+//! interfaces: commands and options, keys of both configuration files, `--json` fields, metrics,
+//! and all protobuf messages, fields and numbers.
 //!
 //! A new command, key or field passes the tests without being listed. At each release, run
 //! `KOMAINU_SURFACE=add cargo test -p komainu-node --test surface`, which adds the new entries to
@@ -31,8 +31,8 @@ const COMPATIBLY_CHANGED_OPTIONS: [&str; 4] = [
     "komainu node invite --role VALUE default=balancer",
     // The file may now also be given as a positional argument.
     "komainu apply --file VALUE required",
-    // The default health check is still `tcp`, except for UDP services, whose backends need not
-    // listen on TCP.
+    // The default health check is still `tcp`, except for UDP services. A UDP backend may have no
+    // TCP listener.
     "komainu service add --check VALUE default=tcp",
     // The default scheduler is still `maglev`, except in mode `http`, which was added later.
     "komainu service add --scheduler VALUE default=maglev",
@@ -183,8 +183,8 @@ fn released_node_and_cluster_configuration_keys_still_exist() {
     assert_released_entries_kept("keys.txt", lines);
 }
 
-/// Collects the JSON paths at which the current value `is` differs from the released value `was`.
-/// Additional fields in `is` are ignored.
+/// Compares the current value `is` with the released value `was`, and collects the JSON paths that
+/// differ. Fields that exist only in `is` are ignored.
 fn collect_changed_json_paths(was: &Value, is: &Value, at: &str, into: &mut Vec<String>) {
     match (was, is) {
         (Value::Object(was), Value::Object(is)) => {
@@ -211,7 +211,7 @@ fn collect_changed_json_paths(was: &Value, is: &Value, at: &str, into: &mut Vec<
 #[test]
 fn released_configurations_keep_their_meaning() {
     /// Defaults that were changed on purpose. The idle timeouts were too short for a NAT (RFC 5382,
-    /// RFC 4787), and UDP backends without a configured check were checked over TCP.
+    /// RFC 4787). The default health check used TCP even for UDP backends.
     const INTENTIONALLY_CHANGED_DEFAULTS: [&str; 3] = [
         ".services[].tcp_idle_ms: was 900000, is 7440000",
         ".services[].udp_idle_ms: was 60000, is 120000",

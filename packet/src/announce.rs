@@ -41,11 +41,11 @@ use crate::time::BootTime;
 use crate::wire::ethernet::{BROADCAST, Mac};
 use crate::wire::{arp, ndp};
 
-/// Minimum interval between two announcements of an address. It is just above the one-second window
-/// of common ARP throttles.
+/// Minimum interval between two announcements of an address. Common ARP rate limits use a
+/// one-second window, so the value is slightly longer.
 pub const MIN_ANNOUNCE_INTERVAL: Duration = Duration::from_millis(1100);
-/// Number of fast announcements of an IPv4 address before the backoff starts. They span 5.5 s,
-/// longer than a spanning tree edge port or a link aggregation takes to come up.
+/// Number of fast announcements of an IPv4 address before the backoff starts. They span 5.5 s. A
+/// spanning tree edge port or an aggregated link comes up in less time.
 pub const FAST_ANNOUNCEMENTS_V4: u8 = 6;
 /// Number of fast announcements of an IPv6 address. RFC 4861 §7.2.6 allows three
 /// (`MAX_NEIGHBOR_ADVERTISEMENT`).
@@ -53,16 +53,17 @@ pub const FAST_ANNOUNCEMENTS_V6: u8 = 3;
 /// Default refresh interval. Four refreshes fit into the usual switch ageing time of 300 s, so
 /// three may be lost.
 pub const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Number of announcements that this node sends at the short interval [`MIN_ANNOUNCE_INTERVAL`]
-/// during an address conflict. Later ones use [`DEFEND_INTERVAL`], so that two hosts that defend
-/// the same address do not flood the network (RFC 5227 §2.4 (c)).
+/// During an address conflict, this node sends this many announcements at the short interval
+/// [`MIN_ANNOUNCE_INTERVAL`]. Later announcements use [`DEFEND_INTERVAL`]. Two hosts that defend
+/// the same address therefore do not flood the network (RFC 5227 §2.4 (c)).
 pub const MAX_FAST_CONFLICT_RESPONSES: u8 = 5;
 /// Interval between announcements in a long-running address conflict. Conflicts that are this far
 /// apart count as separate incidents.
 pub const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of frames from one call of [`Announcer::collect_due`], after which it pauses for
-/// [`ANNOUNCEMENT_BATCH_PAUSE`]. The resulting 6400 frames per second neither fill a send queue nor trigger a
-/// switch's storm control, and announce 300 addresses within 100 ms.
+/// Maximum number of frames from one call of [`Announcer::collect_due`]. After a full batch, the
+/// announcer pauses for [`ANNOUNCEMENT_BATCH_PAUSE`]. The resulting 6400 frames per second announce
+/// 300 addresses within 100 ms, without filling a send queue or triggering a switch's storm
+/// control.
 pub const MAX_ANNOUNCEMENTS_PER_BATCH: usize = 64;
 /// Pause after a full batch of [`MAX_ANNOUNCEMENTS_PER_BATCH`] frames.
 pub const ANNOUNCEMENT_BATCH_PAUSE: Duration = Duration::from_millis(10);
@@ -95,8 +96,8 @@ pub struct Announcement {
 
 impl Announcement {
     /// Builds the Ethernet frame, with the source address `mac` and no VLAN tag. `router` sets the
-    /// IPv6 router flag and is ignored for IPv4. Set it for an address that other hosts use as
-    /// their gateway (an inside VIP), or they stop routing through that address (RFC 4861 §4.4).
+    /// IPv6 router flag and is ignored for IPv4. Set the flag for a VIP on an inside network, or
+    /// the hosts there stop using that VIP as their gateway (RFC 4861 §4.4).
     pub fn build_frame(&self, mac: Mac, router: bool) -> Vec<u8> {
         match (self.address, self.kind) {
             (IpAddr::V4(address), AnnouncementKind::ArpReply) => arp_reply(address, mac).to_vec(),
@@ -127,7 +128,7 @@ pub fn neighbour_advertisement(address: Ipv6Addr, mac: Mac, router: bool) -> Vec
     )
 }
 
-/// Records that another host claimed an address that this node answers for.
+/// Records an address conflict: another host claimed one of this node's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConflictRecord {
     /// The conflicting address.
@@ -205,8 +206,8 @@ impl Announcer {
         }
     }
 
-    /// Replaces the addresses of `group` and restarts the schedule for all of them. If another
-    /// group had one of the addresses, it moves to this group.
+    /// Replaces the addresses of `group` and restarts the schedule for all of them. An address that
+    /// belonged to another group moves to `group`.
     ///
     /// Returns the number of addresses skipped because of [`MAX_ANNOUNCED_ADDRESSES`].
     pub fn start_group(
@@ -305,8 +306,8 @@ impl Announcer {
             if entry.fast_sends_left == 0 {
                 entry.announce_interval = (entry.announce_interval * 2).min(self.refresh_interval);
             }
-            // The interval to the next announcement starts now and not at the due time, so that
-            // late announcements stay far enough apart.
+            // Measure the next interval from now instead of from the due time. A late announcement
+            // then does not shorten the gap to the next one.
             let next = now.plus(entry.announce_interval);
             self.reschedule(address, next);
         }

@@ -176,9 +176,9 @@ impl ChecksumDelta {
 pub enum L4ChecksumState {
     /// The checksum over pseudo-header, header and payload, as on the wire.
     Complete,
-    /// The folded, non-inverted sum of the pseudo-header only, without ports or payload. The device
-    /// adds the rest, or the kernel does when it segments the frame (`VIRTIO_NET_HDR_F_NEEDS_CSUM`,
-    /// `CHECKSUM_PARTIAL`).
+    /// The field holds only the sum of the pseudo-header, folded but not inverted. The device adds
+    /// the L4 header and the payload, or the kernel adds them during segmentation
+    /// (`VIRTIO_NET_HDR_F_NEEDS_CSUM`, `CHECKSUM_PARTIAL`).
     Partial,
 }
 
@@ -192,9 +192,9 @@ impl L4ChecksumState {
         }
     }
 
-    /// Like [`Self::updated_checksum`] for UDP, where 0 means "no checksum" and a computed 0 is sent as
-    /// 0xffff (RFC 768). A missing checksum stays missing, although IPv6 does not allow that (RFC
-    /// 8200 §8.1); see [`udp_checksum_missing`].
+    /// The UDP variant of [`Self::updated_checksum`]. In UDP, 0 means "no checksum", and a computed
+    /// 0 is sent as 0xffff (RFC 768). A missing checksum stays missing even in IPv6, which forbids
+    /// that (RFC 8200 §8.1); see [`udp_checksum_missing`].
     pub fn update_udp(self, field: u16, pseudo: ChecksumDelta, body: ChecksumDelta) -> u16 {
         match self {
             L4ChecksumState::Complete if field == 0 => 0,

@@ -46,7 +46,8 @@ pub struct BackendCounters {
     pub new_flows: u64,
     /// Current number of tracked flows.
     pub flows: u64,
-    /// Current number of active flows: the open tracked flows, plus an estimate of the untracked
-    /// flows that sent a packet in the last few seconds. A drain waits for this to reach 0.
+    /// Current number of active flows. This is the number of open tracked flows, plus an estimate
+    /// of the untracked flows with traffic in the last few seconds. A drain waits until the count
+    /// reaches 0.
     pub active_flows: u64,
 }

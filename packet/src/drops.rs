@@ -89,7 +89,7 @@ reasons! {
     IcmpUnmatched = "icmp_unmatched",
     /// An ICMP message to an owned address has a type that is neither answered nor forwarded.
     IcmpUnsupported = "icmp_unsupported",
-    /// A frame with a VLAN tag would have to leave on a different interface than it arrived on.
+    /// A VLAN-tagged frame would have to be forwarded from one interface to another.
     Vlan = "vlan",
     /// A TCP reset was not sent because the rate limit on resets and ICMP errors was exceeded.
     AnswerRate = "answer_rate",

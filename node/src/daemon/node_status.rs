@@ -54,8 +54,8 @@ pub(super) struct NodeStatus {
     /// The daemon's listening sockets that could not be bound.
     pub(super) unavailable_listeners: UnavailableListeners,
     pub(super) config: NodeConfig,
-    /// The cluster secret, which is needed to decrypt the stored certificates and read their
-    /// `notBefore` time.
+    /// The cluster secret. It decrypts the stored certificates, so that their `notBefore` time can
+    /// be read.
     pub(super) cluster_secret: Option<ClusterKey>,
     /// Returns a warning if the monitor process is not running.
     pub(super) monitor_warning: Box<dyn Fn() -> Option<Warning> + Send + Sync>,
@@ -227,8 +227,8 @@ impl NodeStatus {
     }
 }
 
-/// Returns a warning for each live balancer that has not received all of this node's connections,
-/// if this node owns a group.
+/// If this node owns a group, returns a warning for each live balancer that lags behind in
+/// connection synchronisation.
 fn unsynced_standby_warnings(view: &ClusterView, peers: Vec<PeerStatus>) -> Vec<Warning> {
     if view.state.groups.iter().all(|g| g.owner != Some(view.node.id)) {
         return Vec::new();
@@ -239,7 +239,8 @@ fn unsynced_standby_warnings(view: &ClusterView, peers: Vec<PeerStatus>) -> Vec<
     behind.map(warning).collect()
 }
 
-/// Returns a warning if this node receives heartbeats from a cluster of which it is not a member.
+/// Returns a warning if this node receives a cluster's heartbeats but is not a member of that
+/// cluster.
 fn not_a_member_warning(view: &ClusterView) -> Option<Warning> {
     let me = &view.node;
     // Skip this warning if a member already has this node's name. The node cannot join then, and
@@ -357,7 +358,7 @@ mod tests {
 
     const ONE_GROUP_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
 
-    /// Returns the view of node 4 in a cluster in which it owns the only group.
+    /// Returns the cluster view of node 4, which owns the cluster's only group.
     fn sample_cluster_view(role: Role, leader: Option<u64>) -> ClusterView {
         let document = document::parse("services.toml", ONE_GROUP_CONFIG_TOML).unwrap().document;
         let mut state = State::default();
@@ -444,7 +445,7 @@ mod tests {
         let warning =
             not_a_member_warning(&sample_cluster_view(Role::Balancer, Some(1))).unwrap().to_string();
         assert!(warning.contains("komainu node join 4 lb4 192.0.2.4:7800 --role balancer"), "{warning}");
-        // Expect no warning unless another node is the leader, because this node may still create
+        // Expect a warning only if another node is the leader. Otherwise this node may still create
         // the cluster itself.
         assert_eq!(not_a_member_warning(&sample_cluster_view(Role::Balancer, None)), None);
         assert_eq!(not_a_member_warning(&sample_cluster_view(Role::Balancer, Some(4))), None);

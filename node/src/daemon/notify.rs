@@ -10,8 +10,8 @@ use std::time::Duration;
 use komainu_system::output_queue::{OutputQueue, QueueLimits};
 use sd_notify::NotifyState;
 
-/// The capacity of the notification queue. It only needs to hold a state change, a status line and
-/// a few watchdog pings, because later messages supersede earlier ones.
+/// The capacity of the notification queue. Later messages supersede earlier ones, so a small queue
+/// is enough. It must hold a state change, a status line and a few watchdog pings.
 const QUEUE_LIMITS: QueueLimits = QueueLimits { max_messages: 16, max_bytes: 64 << 10 };
 /// How long the exiting process waits for systemd to read the queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);

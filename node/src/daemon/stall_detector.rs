@@ -14,8 +14,8 @@ use komainu_cluster::shell::ClusterHandle;
 
 /// The interval between checks of the runtime's progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of consecutive checks without progress after which the process is aborted. Counting
-/// checks instead of time avoids a false alarm after the machine or the process was paused.
+/// The process is aborted after this many consecutive checks without progress. The detector counts
+/// checks instead of elapsed time, so pausing the machine or the process causes no false alarm.
 const MAX_STALLED_CHECKS: u32 = 10;
 
 /// Starts watching the current Tokio runtime for the rest of its life.
@@ -40,8 +40,8 @@ pub(super) fn start_stall_detector(cluster: ClusterHandle) -> io::Result<()> {
     });
     std::thread::Builder::new().name("komainu-watch".to_owned()).spawn(move || {
         let mut watch = StallDetector::default();
-        // Loop until the Tokio runtime shuts down. Its task holds the only other reference to
-        // `progress`.
+        // Loop until the Tokio runtime shuts down. A task on that runtime holds the only other
+        // reference to `progress`.
         while Arc::strong_count(&progress) > 1 {
             std::thread::sleep(CHECK_INTERVAL);
             if watch.is_stalled(progress.load(Ordering::Relaxed)) && Arc::strong_count(&progress) > 1 {

@@ -28,8 +28,8 @@ pub(super) fn notify_status(line: &str) {
     super::notify::send(&[NotifyState::Status(line)]);
 }
 
-/// Pings systemd's watchdog twice per period, forever. Returns at once if the service has no
-/// watchdog.
+/// Pings systemd's watchdog twice per watchdog timeout, forever. Returns at once if the service has
+/// no watchdog.
 ///
 /// A ping shows that the runtime is running and the cluster layer responds. The data path is not
 /// checked: a node with a broken data path hands over its groups and remains in the quorum, so a

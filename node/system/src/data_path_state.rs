@@ -1,5 +1,5 @@
-//! The data path, together with the Raft log index of its forwarding tables and the forwarding
-//! deadline of each group.
+//! Wraps the data path and tracks its state: the Raft log index of its forwarding tables, and each
+//! group's forwarding deadline.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -94,8 +94,8 @@ impl DataPathState {
         held.collect()
     }
 
-    /// Returns the latest forwarding deadline of all groups. A node that has handed over its groups
-    /// keeps running until then, so that packets in flight are still forwarded.
+    /// Returns the latest forwarding deadline of all groups. After a handover, the node keeps
+    /// running until this deadline to forward the packets that are still in flight.
     pub fn latest_forwarding_deadline(&self) -> BootTime {
         let until = self.leases_by_group.iter().map(|cell| cell.forward_until.load(Ordering::Relaxed));
         BootTime(until.max().unwrap_or(0))

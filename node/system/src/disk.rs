@@ -6,10 +6,11 @@ use std::path::Path;
 use komainu_proto::diagnostics::Warning;
 use nix::sys::statvfs::statvfs;
 
-/// No low disk space warning is raised while more than this many bytes are free. The Raft store
+/// The low disk space warning is never raised if more than this many bytes are free. The Raft store
 /// needs only tens of megabytes.
 const NO_WARNING_FREE_DISK_BYTES: u64 = 1 << 30;
-/// A small disk counts as nearly full if its free space is below its size divided by this number.
+/// The divisor for the free space threshold of a small disk. The disk counts as nearly full if less
+/// than `size / divisor` is free.
 const MAX_DISK_SIZE_TO_FREE_RATIO: u64 = 20;
 
 /// Returns a warning if the file system of `dir` is nearly full.

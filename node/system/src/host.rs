@@ -26,7 +26,8 @@ pub fn local_addresses() -> Vec<(String, IpAddr)> {
 }
 
 /// Returns a warning for each VIP group address that is also configured on a local interface. The
-/// data path's own device is ignored, because local delivery assigns the VIPs to it.
+/// data path's own network device is ignored, because that device carries the VIPs that are
+/// delivered to local programs.
 pub fn address_conflicts(state: &State, own: &[(String, IpAddr)]) -> Vec<Warning> {
     let of_groups = state.groups.iter().flat_map(|g| g.addresses().map(move |address| (g, address)));
     let clash = of_groups.filter_map(|(group, address)| {
@@ -66,9 +67,9 @@ pub fn local_backend_errors(document: &Document, balancers: &[(IpAddr, String)])
     problems
 }
 
-/// Returns a warning for each backend in the active configuration that runs on this machine
-/// although its service's mode does not allow that. An older release may have accepted such a
-/// backend.
+/// Returns a warning for each backend on this machine if the service's mode does not support local
+/// backends. The active configuration can contain such a backend, because an older release may have
+/// accepted it.
 pub fn local_backend_warnings(state: &State, own: &[(String, IpAddr)]) -> Vec<Warning> {
     let services = state.services.iter().filter(|s| !supports_local_backends(&s.config));
     let backends = services.flat_map(|s| s.backends.iter().map(move |b| (&s.config, &b.config)));
@@ -94,9 +95,10 @@ fn unsupported_mode_reason(service: &Service) -> String {
     )
 }
 
-/// Returns a warning if the service interface has strict reverse path filtering and an IPv4 service
-/// uses mode `dsr` or `tunnel`. The filter drops the backends' responses to local processes,
-/// because they arrive from the network while the route to the VIP leads into the data path.
+/// Returns a warning if strict reverse path filtering on the service interface affects an IPv4
+/// service in mode `dsr` or `tunnel`. The filter drops the responses that backends send to local
+/// processes. These responses arrive from the network, but the route to the VIP points to the data
+/// path.
 pub fn rp_filter_warning(state: &State, interface: &str) -> Option<Warning> {
     state
         .services

@@ -18,8 +18,8 @@ pub type PendingListener<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// Tracks the listeners that are currently unavailable.
 #[derive(Clone, Debug, Default)]
 pub struct UnavailableListeners {
-    /// Whether the node has run before. On the first start, failing to open a listener is fatal,
-    /// because the node's configuration file probably contains an error.
+    /// Whether the node has run before. On the first start, a listener that fails to open is a
+    /// fatal error. The likely cause is then a mistake in the node's configuration file.
     node_has_run_before: bool,
     warnings: Arc<Mutex<BTreeMap<&'static str, Warning>>>,
 }

@@ -62,8 +62,8 @@ pub fn measure_traffic(interfaces: &[(String, String)]) -> Vec<NodeTraffic> {
     interfaces.iter().filter_map(traffic).collect()
 }
 
-/// The first receive and transmit columns of `/proc/net/dev`. Each is followed by packets, errors
-/// and drops (proc_pid_net(5)).
+/// The indexes of the first receive column and the first transmit column in `/proc/net/dev`. The
+/// next columns hold packets, errors and drops (proc_pid_net(5)).
 const FIRST_RX_COLUMN: usize = 0;
 const FIRST_TX_COLUMN: usize = 8;
 

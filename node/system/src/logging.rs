@@ -35,7 +35,7 @@ pub const FORMAT_ENV_VAR: &str = "KOMAINU_LOG_FORMAT";
 
 /// The capacity of the log queue. It holds several seconds of output at level `debug`.
 const QUEUE_LIMITS: QueueLimits = QueueLimits { max_messages: 8192, max_bytes: 4 << 20 };
-/// How long the exiting process waits for the log writer if the writer makes no progress.
+/// The exiting process stops waiting for the log writer after this long without progress.
 const FLUSH_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest time that the exiting process waits for the log to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,8 +50,9 @@ const MAX_RECENT_LINE_LEN: usize = 500;
 /// for this lock.
 static RECENT_LINES: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
 
-/// Whether stderr is connected to the systemd journal. `JOURNAL_STREAM` alone does not show that,
-/// because processes with redirected output inherit it (systemd.exec(5)).
+/// Whether stderr is connected to the systemd journal. The presence of `JOURNAL_STREAM` is no
+/// proof, because a process inherits the variable even if its output is redirected
+/// (systemd.exec(5)).
 static STDERR_IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
     let found = fstat(io::stderr()).map(|file| format!("{}:{}", file.st_dev, file.st_ino));
     found.is_ok_and(|found| std::env::var("JOURNAL_STREAM").is_ok_and(|stream| stream == found))
@@ -72,8 +73,8 @@ pub fn start_logging(log: &LogSettings) {
         log_dropped_line_count,
     ) {
         Ok(outbox) => _ = LOG_OUTPUT_QUEUE.set(outbox),
-        // Only print the error. If this thread cannot start, other threads will fail to start too,
-        // and their error makes the daemon exit.
+        // Only print the error. If the logging thread cannot start, other threads cannot start
+        // either. Those failures make the daemon exit.
         Err(error) => _ = write_stderr(format!("failed to start the logging thread: {error}\n").as_bytes()),
     }
     let registry = tracing_subscriber::registry().with(filter);
@@ -181,8 +182,8 @@ fn log_dropped_line_count(lines: u64) {
     );
 }
 
-/// A writer that queues one event, which `tracing` writes in a single call. If a level is set, each
-/// line gets the journal's priority prefix.
+/// A writer that queues one log event. `tracing` writes each event in a single call. If a level is
+/// set, each line gets the journal's priority prefix.
 struct QueuedLogEventWriter(Option<Level>);
 
 /// Creates writers that add the journal's priority prefix.

@@ -41,8 +41,9 @@ struct MessageCounts {
 }
 
 impl OutputQueue {
-    /// Starts a thread called `name` that passes each message to `write`. When the queue becomes
-    /// empty after messages were dropped, the thread calls `caught_up` with their number.
+    /// Starts a thread called `name` that passes each message to `write`. If messages were dropped,
+    /// the thread calls `caught_up` once the queue is empty. The argument is the number of dropped
+    /// messages.
     ///
     /// # Errors
     /// Fails if the thread cannot be created.

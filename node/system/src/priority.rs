@@ -1,6 +1,6 @@
 //! Lowers the scheduling priority of background threads.
 
-/// The nice value of background threads, so that packet forwarding, heartbeats and health checks
+/// The nice value of background threads. It lets packet forwarding, heartbeats and health checks
 /// get the CPU first.
 const BACKGROUND_NICENESS: i32 = 10;
 

@@ -83,8 +83,9 @@ pub async fn run_program_with_timeout(
         .map(drop)
 }
 
-/// Runs `program` like [`run_program_with_timeout`], but leaves its background children running if it exits within
-/// `limit`. The program itself is killed if the thread that started it exits.
+/// Runs `program` like [`run_program_with_timeout`]. If the program exits within `limit`, its
+/// background children keep running. The program itself is killed if the thread that started it
+/// exits.
 ///
 /// # Errors
 /// Fails like [`run_program_with_timeout`].

@@ -20,8 +20,9 @@ pub fn load_root_certificates() -> Result<Vec<CertificateDer<'static>>, String> 
     }
 }
 
-/// Returns advice instead of the rustls error if a server presents a CA certificate as its own.
-/// `openssl req -x509` creates such certificates by default. Other errors are returned unchanged.
+/// Replaces the rustls error with advice if a server uses a CA certificate as its server
+/// certificate. `openssl req -x509` creates such certificates by default. Other errors are returned
+/// unchanged.
 pub fn explain_ca_certificate_error(reason: String) -> String {
     match reason.contains("CaUsedAsEndEntity") {
         true => "the server presents a CA certificate: create it with -addext basicConstraints=critical,CA:FALSE, \

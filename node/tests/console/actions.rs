@@ -31,7 +31,7 @@ fn routine_actions_show_a_preview_and_respect_roles() {
     first.assert_contains(&["be1", "be2", "192.0.2.100", "Drain…"]);
     assert!(first.header("content-security-policy").contains("default-src 'none'"), "{first:?}");
     assert_eq!(alice.get("/live").status, 200);
-    // Polling for a part of the page that has not changed returns 204 No Content.
+    // A poll returns 204 No Content if the polled part of the page is unchanged.
     let seen = alice.get("/").input_value("seen");
     assert_eq!(alice.get(&format!("/live?seen={seen}")).status, 204);
 

@@ -126,7 +126,8 @@ fn only_admins_can_add_replace_and_remove_receivers() {
         .assert_contains(&["The test alert was sent to ops."]);
     assert!(calls.recv_timeout(TEST_WAIT_TIMEOUT).unwrap().starts_with("POST /PATHSECRET "));
 
-    // A duplicate name is rejected, and so is replacing a receiver that another user has changed.
+    // A duplicate name is rejected. Replacing a receiver is also rejected if another user has
+    // changed it.
     save(&[("url", &url)]).assert_contains(&["ops already exists"]);
     let chosen = alice.get("/alerts?replace=ops");
     assert!(!chosen.body.contains("SECRET"), "{chosen:?}");
@@ -151,7 +152,8 @@ fn only_admins_can_add_replace_and_remove_receivers() {
     );
 }
 
-/// Returns the text that a chat service would display for `body`, or `None` if it would reject it.
+/// Returns the text that a chat service would display for `body`. Returns `None` if the service
+/// would reject the body.
 fn chat_display_text(service: &str, body: &Value) -> Option<String> {
     let text = |field: &str, most: usize| {
         let text = body[field].as_str().filter(|text| (1..=most).contains(&text.chars().count()));
@@ -176,8 +178,8 @@ fn chat_display_text(service: &str, body: &Value) -> Option<String> {
     }
 }
 
-/// Starts mock chat services, selected by the first path segment. The channel receives each
-/// service's name and the text that it displays.
+/// Starts mock chat services. The first segment of the URL path selects the service. For each
+/// message, the channel receives the service's name and the displayed text.
 fn start_mock_chat_services() -> (SocketAddr, Receiver<(String, String)>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

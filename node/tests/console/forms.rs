@@ -2,7 +2,7 @@
 
 use crate::node::{Browser, HttpResponse, Node};
 
-/// Submits the form on `page` to `url`, after typing into the given fields.
+/// Fills in the fields `typed` in the form on `page`, and submits the form to `url`.
 fn submit_form(browser: &Browser, url: &str, page: &HttpResponse, typed: &[(&str, &str)]) -> HttpResponse {
     let values = page.form_values();
     let unchanged = values.iter().filter(|(name, _)| typed.iter().all(|(typed, _)| typed != name));
@@ -11,7 +11,7 @@ fn submit_form(browser: &Browser, url: &str, page: &HttpResponse, typed: &[(&str
     browser.post(url, "", &fields)
 }
 
-/// Applies the change on a review page without a confirmation timeout.
+/// Submits a review page to apply its change. No confirmation timeout is set.
 fn apply_reviewed_change(browser: &Browser, url: &str, review: &HttpResponse) -> HttpResponse {
     submit_form(browser, url, review, &[("step", "apply"), ("within", "")])
 }
@@ -53,7 +53,7 @@ fn one_form_creates_group_service_and_backends_and_shows_errors_at_their_fields(
         "{exported}"
     );
 
-    // Without a certificate, the error links to the page that adds one.
+    // If there is no certificate, the error links to the page for adding certificates.
     let url = "/edit/service?template=https";
     let typed = [
         ("name", "shop"),
@@ -65,7 +65,7 @@ fn one_form_creates_group_service_and_backends_and_shows_errors_at_their_fields(
     let error = field_errors(&page, "http.tls");
     assert!(error.contains("href=\"/certificates\"") && !error.contains("komainu certificate"), "{page:?}");
 
-    // A group that a service uses cannot be removed, and the error links to that service.
+    // A group cannot be removed while a service uses it. The error links to that service.
     let url = "/edit/group?group=db";
     submit_form(&alice, url, &alice.get(url), &[("remove", "yes")])
         .assert_contains(&["href=\"/edit/service?service=db\""]);
@@ -197,8 +197,8 @@ fn witness_is_rejected_as_a_new_preferred_node_but_stays_valid_in_a_configuratio
 }
 
 /// When a service switches to DNS discovery, its static backends become the first backends of the
-/// DNS pool. The test gets its DNS backends this way, because it runs a witness node, which does
-/// not resolve names.
+/// DNS pool. The test relies on this to get DNS backends, because its witness node does not resolve
+/// names.
 #[test]
 fn backends_from_dns_are_labelled_and_cannot_be_edited() {
     const DNS_BACKEND_QUERY_STRING: &str = "service=web&backend=dns-192.0.2.11-8080";

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::node::Node;
 
-/// A second service, whose backend runs on the same host as the backend `be1` of the service `web`.
+/// A second service. Its backend shares a host with `web/be1`.
 const API_SERVICE_TOML: &str = r#"
 [[service]]
 name = "api"
@@ -16,9 +16,8 @@ health = { type = "none" }
 backend = [{ name = "app1", address = "192.0.2.11", port = 9090 }, { name = "app2", address = "192.0.2.12", port = 9090 }]
 "#;
 
-/// If a host is a backend of two services, draining it in one service leaves it in use. Also, a
-/// configuration that is exported during a drain must not drain the backend again when it is
-/// applied later.
+/// A host that backs two services stays in use if only one service drains it. Also, an export must
+/// not capture a drain: applying the exported file later must not drain the backend again.
 #[test]
 fn machine_is_drained_in_all_services_and_exports_omit_the_drain() {
     let node = Node::start();

@@ -53,8 +53,8 @@ fn unauthenticated_and_cross_site_requests_change_nothing() {
     );
 }
 
-/// Each request announces a body and never sends it. A server that read the body before checking
-/// the login would never respond.
+/// Each request announces a body but never sends it. The server would never respond if it read the
+/// body before checking the login.
 #[test]
 fn login_and_role_are_checked_before_the_body_is_read() {
     let node = Node::start();

@@ -9,8 +9,9 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 static BUILD_ID: OnceLock<&str> = OnceLock::new();
 
-/// Sets the build ID. The ID is a hash of all sources (see `node/build.rs`), so the binary passes
-/// it in at start: as a constant here it would recompile every crate after each change.
+/// Sets the build ID, which is a hash of all sources (see `node/build.rs`). The binary passes the
+/// ID in at startup. A constant in this crate would force every crate to recompile after each
+/// change.
 pub fn set_build_id(id: &'static str) {
     let _ = BUILD_ID.set(id);
 }
@@ -31,8 +32,8 @@ pub fn split_full_version(full: &str) -> (&str, &str) {
     full.split_once('+').unwrap_or((full, ""))
 }
 
-/// Formats a version for display. The build ID is added only if it is needed to tell builds apart,
-/// because `others` contains a different build of the same version.
+/// Formats a version for display. Appends the build ID only if `others` contains a different build
+/// of the same version.
 pub fn format_version<'a>(
     version: &'a str,
     build: &str,

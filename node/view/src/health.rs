@@ -76,7 +76,7 @@ pub fn failed_backends(service: &ServiceStatus) -> impl Iterator<Item = &Backend
     })
 }
 
-/// Adds the warnings and the health to a status response from release 0.4.0 or earlier, which has
+/// Adds the warnings and the overall health to an old status response. Releases up to 0.4.0 send
 /// neither.
 pub fn add_health_to_legacy_status(mut status: StatusResponse) -> StatusResponse {
     if status.health.is_none() {

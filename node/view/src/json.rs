@@ -38,7 +38,8 @@ const FIELDS_OMITTED_WHEN_EMPTY: [(&str, &str); 6] = [
     ("TraceResponse", "new_by"),
     ("Event", "why"),
 ];
-/// The only string field that `--json` prints as `null` when it is empty.
+/// `--json` prints this string field as `null` when it is empty. No other string field is treated
+/// that way.
 const NULLABLE_JSON_STRING_FIELD: (&str, &str) = ("ClusterStatus", "leader_name");
 /// Fields of a certificate that only `certificate list` fills in. `status --json` leaves them out.
 const CERTIFICATE_LIST_FIELDS: [&str; 2] = ["key", "services"];
@@ -75,7 +76,7 @@ pub fn to_cli_json<M: Name>(message: &M) -> MessageJson<'static> {
     }
 }
 
-/// Returns a list of messages in the dialect of `--json`.
+/// Wraps a list of messages so that they serialize in the JSON format of the `--json` option.
 pub fn to_cli_json_list<M: Name>(messages: &[M]) -> Vec<MessageJson<'static>> {
     messages.iter().map(to_cli_json).collect()
 }
@@ -94,9 +95,9 @@ fn to_dynamic_message<M: Name>(message: &M) -> DynamicMessage {
         .expect("a message matches its own descriptor")
 }
 
-/// Returns the keyword of an enumeration value. This is the keyword in the cluster configuration if
-/// there is one, and otherwise the protobuf name without its prefix (`ADMIN_STATE_DRAINING` becomes
-/// `draining`). An `UNSPECIFIED` value has none.
+/// Returns the keyword for an enum value, or `None` for `UNSPECIFIED`. Uses the cluster
+/// configuration's keyword if there is one. Otherwise uses the protobuf name without its prefix:
+/// `ADMIN_STATE_DRAINING` becomes `draining`.
 pub fn enum_value_keyword(value: &EnumValueDescriptor) -> Option<String> {
     let kind = value.parent_enum().name();
     let name =
@@ -187,9 +188,9 @@ impl Serialize for ValueJson<'_> {
                 let zero = Value::U64(0);
                 let mut map = serializer.serialize_map(Some(all.len()))?;
                 for entry in all.iter().filter_map(Value::as_message) {
-                    // In a name-value message, field 1 is the name and at most one other field
-                    // holds the value. If none is set, the value is 0, because protobuf omits a
-                    // zero counter.
+                    // In a name-value message, field 1 is the name, and at most one other field
+                    // holds the value. A missing value means 0, because protobuf omits a zero
+                    // counter.
                     let value = entry
                         .fields()
                         .find(|(field, _)| field.number() > 1)

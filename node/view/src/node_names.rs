@@ -1,4 +1,5 @@
-//! Node names for messages, the IDs of former nodes, and the command that admits a node.
+//! Helpers that provide node names for messages, the IDs of former nodes, and the `komainu node
+//! join` command line.
 
 use komainu_cluster::api::NodeIdentity;
 use komainu_cluster::raft::RaftId;
@@ -13,8 +14,8 @@ pub fn node_name(view: &ClusterView, node: NodeId) -> String {
     member.unwrap_or_else(|| format!("node {}", node.0))
 }
 
-/// Returns the node's name for use in a message. The name is unknown until the node has sent a
-/// heartbeat, so the node's ID is returned until then.
+/// Returns the node's name for use in a message. Returns the node's ID instead if the node has not
+/// yet sent its name in a heartbeat.
 pub fn member_name_or_id(member: &MemberView) -> String {
     let id = member.node.id.0;
     if member.node.name == format!("node {id}") { id.to_string() } else { member.node.name.clone() }
@@ -38,8 +39,8 @@ fn nodes_from_join_events(state: &State) -> impl Iterator<Item = (NodeId, &str)>
     })
 }
 
-/// Returns the name of the former member that last had this ID, if its "node joined" event is still
-/// in the event log.
+/// Returns the name of the last former member with this ID. Returns `None` if the event log no
+/// longer holds that member's "node joined" event.
 pub fn former_member_name(state: &State, id: NodeId) -> Option<String> {
     if state.member(id).is_some() {
         return None;

@@ -7,11 +7,12 @@ use crate::wire::ethernet::Mac;
 
 /// Maximum number of address conflicts queued for
 /// [`Engine::poll_conflict`](super::Engine::poll_conflict). The queue holds at most one conflict
-/// per VIP. If the queue is full, a conflict is dropped, and is detected again when the other host
+/// per VIP. A full queue drops new conflicts, but the engine detects them again when the other host
 /// repeats its claim.
 pub const MAX_QUEUED_CONFLICTS: usize = 64;
 
-/// An address conflict: another host claims an address that this node holds the lease for.
+/// An address conflict: this node holds the lease for an address, but another host claims that
+/// address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressConflict {
     /// VIP group that the address belongs to.
@@ -29,7 +30,7 @@ pub struct OwnedAddress {
     /// VIP group that the address belongs to.
     pub vip_group_id: u32,
     pub address: IpAddr,
-    /// Network interface on which this node announces the address and answers ARP or neighbour
-    /// discovery for it. `None` means every interface.
+    /// The network interface that this node uses for the address's announcements and its ARP or
+    /// neighbour discovery replies. `None` means every interface.
     pub interface_port: Option<Port>,
 }

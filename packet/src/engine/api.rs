@@ -106,8 +106,8 @@ impl Engine {
         self.pipeline.ports.get(port)
     }
 
-    /// Returns the addresses for which this node must answer ARP or neighbour discovery and send
-    /// announcements, each with its interface. The addresses come from the active forwarding plan.
+    /// Returns the addresses in the active forwarding plan, each with its interface. This node must
+    /// announce these addresses and answer ARP or neighbour discovery for them.
     pub fn owned_addresses(&self) -> Vec<OwnedAddress> {
         let owned = self.forwarding_tables.vip_group_addresses().map(|(address, owned)| OwnedAddress {
             vip_group_id: owned.group_id,
@@ -171,8 +171,8 @@ impl Engine {
         self.pipeline.encapsulation_buffer.frames()
     }
 
-    /// Returns the next queued address conflict, in which another host claims an address that this
-    /// node holds the lease for.
+    /// Returns the next queued address conflict. A conflict means that another host claims an
+    /// address while this node holds its lease.
     pub fn poll_conflict(&mut self) -> Option<AddressConflict> {
         self.pipeline.neighbour_responder.poll_conflict()
     }
@@ -251,8 +251,9 @@ impl Engine {
     }
 }
 
-/// Methods for the kernel data paths, where the eBPF program forwards most packets. They keep the
-/// program's flow cache up to date and merge its flow events and counters into the engine's.
+/// Methods for the kernel data paths, where the eBPF program forwards most packets. These methods
+/// keep the program's flow cache up to date. They also merge the program's flow events and counters
+/// into the engine's state.
 impl Engine {
     /// Registers the eBPF program's flow cache, which the engine notifies when tracked flows
     /// change. Call this before the first frame.
@@ -260,9 +261,10 @@ impl Engine {
         self.pipeline.flows.ebpf_flow_cache = Some(cache);
     }
 
-    /// Maps a service's `index` in the active forwarding tables to a stable index into the engine's
-    /// array of per-service runtime state. The stable index does not change while the service is
-    /// configured. It is reused only after the service and all its flows have been removed.
+    /// Maps a service's `index` in the active forwarding tables to its stable index. The stable
+    /// index locates the service's runtime state in the engine, and does not change while the
+    /// service is configured. It is reused only after the service and all its flows have been
+    /// removed.
     pub fn service_state_index(&self, index: u16) -> u32 {
         self.pipeline.flows.service_and_backend_states.service_state_index(index)
     }
@@ -274,9 +276,9 @@ impl Engine {
         self.pipeline.flows.service_and_backend_states.backend_state_index(service, backend)
     }
 
-    /// Returns the generation counter for the backend index `number`, which lets callers detect a
-    /// stale index. The counter changes when the index is reused for another backend, and is never
-    /// 0 while the index is in use.
+    /// Returns the generation counter of the backend index `number`. Callers use the counter to
+    /// detect a stale index: it changes when another backend reuses the index. It is never 0 while
+    /// the index is in use.
     pub fn backend_state_generation(&self, number: u32) -> u32 {
         self.pipeline.flows.service_and_backend_states.backend(number).reuse_generation
     }
@@ -296,8 +298,7 @@ impl Engine {
         self.pipeline.tunnel_paths.has_reduced_path_mtus()
     }
 
-    /// Returns by how many bytes the MTU of the tunnel's path to `backend` is smaller than the MTU
-    /// of its egress port.
+    /// Returns the egress port's MTU minus the path MTU of the tunnel to `backend`, in bytes.
     pub fn tunnel_mtu_reduction(&self, backend: IpAddr, port: Port) -> u32 {
         let link_mtu = self.port_config(port).map_or(0, |config| config.mtu);
         link_mtu - self.pipeline.tunnel_paths.path_mtu(backend, link_mtu)
@@ -371,7 +372,7 @@ impl Engine {
     }
 
     /// Applies flow updates from another node. `current_round` is the non-zero number of the
-    /// synchronisation round. If this node holds the lease of a VIP group, its own flows in that
+    /// synchronisation round. If this node holds a VIP group's lease, this node's own flows in that
     /// group take precedence over the updates.
     pub fn adopt_flow_updates(
         &mut self,
@@ -382,10 +383,10 @@ impl Engine {
         self.synced_flow_importer(now).adopt_flow_updates(updates, current_round, now)
     }
 
-    /// Removes stale flows after a full synchronisation: the flows of `groups` that the peer did
-    /// not send in round `current_round`. Groups whose lease this node holds are skipped. Each call
-    /// scans part of the flow table, starting at position `from`, and returns the position to
-    /// continue at, or `None` at the end.
+    /// Removes stale flows of `groups` after a full synchronisation, except in groups whose lease
+    /// this node holds. A flow is stale if the peer did not send it in round `current_round`. Each
+    /// call scans part of the flow table from position `from`, and returns the next position or
+    /// `None` at the end.
     pub fn sweep_stale_flows(
         &mut self,
         groups: &[u32],

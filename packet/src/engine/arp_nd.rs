@@ -1,5 +1,6 @@
-//! Answers ARP (RFC 826, RFC 5227) and neighbour discovery (RFC 4861) for the forwarding plan's
-//! addresses while this node holds their lease.
+//! Answers ARP (RFC 826, RFC 5227) and neighbour discovery (RFC 4861) for the addresses in the
+//! forwarding plan. This node answers for an address only while it holds the lease for that
+//! address.
 //!
 //! Requests, probes and solicitations are answered whether they are multicast or unicast. A
 //! solicitation from the unspecified address is duplicate address detection (RFC 4862 §5.4.3). It
@@ -122,9 +123,10 @@ impl NeighbourResponder {
                 let owned =
                     find_owned_address_on_ingress(cx, ports, target.into()).ok_or(NotForwarded::NotOurs)?;
                 let required_lease = cx.require_arp_reply_lease(owned.group_id)?;
-                // Backends use an inside VIP as their gateway. This reply must set the router flag
-                // just as the unsolicited advertisements do, because a host deletes its routes
-                // through a neighbour that clears the flag (RFC 4861 §7.2.5).
+                // Backends use a VIP on an inside network as their gateway. This reply must
+                // therefore set the router flag, as the unsolicited advertisements do. If a
+                // neighbour clears the flag, hosts delete their routes through that neighbour (RFC
+                // 4861 §7.2.5).
                 let (answer, dst) =
                     message.reply(src, own, owned.is_inside_vip).ok_or(NotForwarded::NotOurs)?;
                 let dst_mac = match source_mac {
@@ -141,8 +143,8 @@ impl NeighbourResponder {
         }
     }
 
-    /// Records that another host claims an address in the forwarding plan. This is a conflict only
-    /// if this node holds the lease; otherwise the address belongs to another node.
+    /// Records that another host claims one of the forwarding plan's addresses. The claim is a
+    /// conflict only if this node holds the lease. Otherwise the address belongs to another node.
     fn record_conflict(
         &mut self,
         cx: &FrameContext<'_>,
@@ -166,7 +168,8 @@ impl NeighbourResponder {
     }
 }
 
-/// Looks up `address` if this node answers for it on the port that the frame arrived on.
+/// Looks up `address`. Returns `None` unless this node answers for the address on the frame's
+/// ingress port.
 fn find_owned_address_on_ingress<'a>(
     cx: &FrameContext<'a>,
     ports: &InterfaceConfigTable,

@@ -15,16 +15,16 @@ const CLIENT_HASH_BUCKET_COUNT: usize = 1 << 14;
 #[cfg(test)]
 const MAX_RATE_LIMITED_CLIENTS: usize = CLIENTS_PER_HASH_BUCKET * CLIENT_HASH_BUCKET_COUNT;
 
-/// The burst size of the per-client rate limit, as a duration. An idle client may open as many
-/// connections at once as the limit allows in this time.
+/// The burst size of the per-client rate limit, as a duration. An idle client may use this
+/// duration's whole allowance of connections at once.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ClientConnectionAllowance {
     client_network: u128,
     service: u32,
-    /// The time at which the client's rate limit has fully recovered, so that it may open a full
-    /// burst of connections again.
+    /// The time at which the client's allowance is fully replenished. The client may then open a
+    /// full burst of connections again.
     replenished_at: BootTime,
 }
 
@@ -37,8 +37,9 @@ pub(super) struct ClientConnectionRateLimiter {
 }
 
 impl ClientConnectionRateLimiter {
-    /// Counts a new connection from `client` against the rate limit of the service with the index
-    /// `service`. Returns `false` if the client would exceed `per_second` connections per second.
+    /// Counts a new connection from `client` against a service's rate limit. `service` is the
+    /// service's index. Returns `false` if the client would exceed `per_second` connections per
+    /// second.
     pub(super) fn try_admit(&mut self, service: u32, client: IpAddr, per_second: u32, now: BootTime) -> bool {
         if self.buckets.is_empty() {
             self.buckets = vec![

@@ -21,14 +21,14 @@ pub struct EngineConfig {
     pub hash_seed: u64,
 }
 
-/// Largest supported number of tracked flows. Flows are numbered with 32 bits, and the hash table
-/// that finds them must stay at most half full.
+/// Largest supported number of tracked flows. The limit exists because flow IDs have 32 bits, and
+/// the flow hash table must stay at most half full.
 pub const MAX_FLOWS: usize = 1 << 26;
 
 /// Default capacity of the flow table: about one million flows, or 130 MB when full.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 20;
 
-/// Default limit on new flows per second. Recording the flows that the eBPF program creates takes
-/// about one CPU at this rate. The limit therefore keeps a flood from using more CPU time for that
-/// work.
+/// Default limit on new flows per second. At this rate, the engine needs about one CPU to record
+/// the flows that the eBPF program creates. The limit keeps a flood from consuming more CPU time
+/// for that work.
 pub const DEFAULT_NEW_FLOWS_PER_SECOND: u32 = 500_000;

@@ -49,8 +49,8 @@ events! {
     /// A frame was queued until the MAC address of its next hop is resolved. The frame also
     /// increments another counter.
     AwaitedNeighbour = "awaited_neighbour",
-    /// A flow was evicted from the flow table to free capacity. The flow was closed, idle for a
-    /// long time, or not yet confirmed by further traffic such as a completed handshake.
+    /// A flow was evicted from the flow table to make room. The flow was closed, long idle, or
+    /// unconfirmed. A flow is confirmed by further traffic, such as a completed handshake.
     FlowEvicted = "flow_evicted",
     /// A frame was forwarded although its flow could not be tracked. The frame is also counted as
     /// forwarded.

@@ -26,8 +26,8 @@ pub(crate) struct OuterHeaders {
     pub(crate) encapsulation: Encapsulation,
     /// Tunnel source (this machine) and destination (the backend).
     pub(crate) tunnel_endpoints: (IpAddr, IpAddr),
-    /// The destination and source MAC addresses. The destination is the next hop, or zero if that
-    /// is unresolved. The source is the egress interface.
+    /// The destination and source MAC addresses. The destination is the next hop's address, or zero
+    /// if the next hop is unresolved. The source is the egress interface's address.
     pub(crate) macs: (Mac, Mac),
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct OuterHeaders {
 pub(crate) struct EncapsulationBuffer {
     frames: Vec<u8>,
     frame_end_offsets: Vec<usize>,
-    /// The identification of the most recent outer IPv6 packet that was fragmented.
+    /// The fragment identification that was most recently assigned to an outer IPv6 packet.
     last_fragment_id: u32,
 }
 
@@ -146,8 +146,8 @@ fn split_headers_and_payload<'a>(frame: &'a FrameMut<'_>, ip: &IpInfo) -> (&'a [
     )
 }
 
-/// Adjusts the copied headers for segment number `n` of a GSO frame, whose data starts at offset
-/// `from` of the whole payload.
+/// Adjusts the copied headers for segment `n` of a GSO frame. `from` is the segment's offset in the
+/// frame's payload.
 fn adjust_segment_headers(packet: &mut [u8], ip: &IpInfo, from: usize, (n, is_last): (usize, bool)) {
     let (len, l4) = (packet.len(), ip.l4_offset - ip.l3_offset);
     if ip.is_v6() {

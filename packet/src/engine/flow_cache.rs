@@ -5,16 +5,15 @@ use crate::time::BootTime;
 
 /// A data path's copy of the tracked flows. All methods are called on the engine's thread.
 pub trait FlowCache: Send {
-    /// Adds a newly tracked flow. `hash` is the hash of the flow's 5-tuple, whichever scheduler the
-    /// service uses. This is called before the engine returns its verdict on the packet that
-    /// created the flow.
+    /// Adds a newly tracked flow. `hash` is the hash of the flow's 5-tuple, regardless of the
+    /// service's scheduler. The engine calls this before it returns the verdict on the flow's first
+    /// packet.
     fn insert_flow(&mut self, flow: &Flow, hash: u32);
 
-    /// Updates the eBPF program's copy of a flow. The engine calls this when the flow enters or
-    /// leaves the steady state, in which ordinary packets cause no state change
-    /// ([`Flow::is_in_steady_state`]). If the eBPF program tracks the flow's TCP state itself, the
-    /// engine calls this for every state change. The call happens before the packet that caused the
-    /// change is forwarded or dropped.
+    /// Updates the eBPF program's copy of a flow, before the triggering packet is forwarded or
+    /// dropped. The engine calls this when the flow enters or leaves the steady state, in which
+    /// ordinary packets cause no state change ([`Flow::is_in_steady_state`]). If the eBPF program
+    /// tracks the flow's TCP state itself, the engine calls this for every state change.
     fn update_flow(&mut self, flow: &Flow);
 
     /// Returns whether the flow is offloaded, which means that the eBPF program tracks its TCP
@@ -25,8 +24,8 @@ pub trait FlowCache: Send {
     }
 
     /// Reserves a SNAT address and port for a new flow, so that the eBPF program does not assign
-    /// them to another flow. This is called only for ports in the range from which both the
-    /// user-space engine and the eBPF program allocate.
+    /// them to another flow. The user-space engine and the eBPF program share one port range. The
+    /// engine calls this only for ports in that range.
     fn reserve_snat_binding(&mut self, _name: &BackendKey) -> SnatReservation {
         SnatReservation::Reserved
     }
@@ -34,13 +33,14 @@ pub trait FlowCache: Send {
     /// Releases a reserved SNAT binding.
     fn release_snat_binding(&mut self, _name: &BackendKey) {}
 
-    /// Reports that the engine now tracks a flow that the eBPF program created and already holds.
+    /// Reports that the engine now tracks a flow that the eBPF program created. The program already
+    /// has an entry for the flow.
     fn on_offloaded_flow_tracked(&mut self, flow: &Flow, hash: u32) {
         self.insert_flow(flow, hash);
     }
 
-    /// Called when the user-space engine has removed a flow because the eBPF program created a new
-    /// flow with the same addresses and ports. The implementation must not delete the new flow.
+    /// Reports that the engine has removed an old flow. The eBPF program has replaced it with a new
+    /// flow that has the same addresses and ports. The implementation must not delete the new flow.
     fn on_flow_replaced(&mut self, flow: &Flow, hash: u32) {
         self.remove_flow(flow, hash);
     }
@@ -65,8 +65,8 @@ pub trait FlowCache: Send {
 pub enum SnatReservation {
     /// The SNAT address and port are now reserved for the engine.
     Reserved,
-    /// The eBPF program has assigned the SNAT address and port to a flow that it has not reported
-    /// to the engine yet.
+    /// The eBPF program has already assigned the SNAT address and port to a flow. It has not yet
+    /// reported that flow to the engine.
     AlreadyInUse,
     /// The flow cache has no capacity for a SNAT port reservation at the moment.
     NoCapacity,

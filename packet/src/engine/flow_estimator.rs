@@ -18,8 +18,8 @@ const GOLDEN_RATIO_MULTIPLIER: u32 = 0x9e37_79b1;
 /// connection. A flow that is idle for 6 s is not counted.
 const ESTIMATION_WINDOW_NS: u64 = 3_000_000_000;
 
-/// The HyperLogLog registers with which the eBPF program counts flows, using the same algorithm as
-/// user space. Each register holds the highest rank of the hashes that map to it.
+/// The eBPF program's HyperLogLog registers for counting flows. The program uses the same algorithm
+/// as user space. Each register holds the highest rank among the hashes that map to that register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FlowCountHyperLogLog {
     /// Number of the newest window: nanoseconds of `CLOCK_BOOTTIME` divided by 3 s.
@@ -42,8 +42,8 @@ impl FlowCountEstimator {
     pub(crate) fn add(&mut self, hash: u32, now: BootTime) {
         self.rotate_windows(now);
         let windows = self.windows.get_or_insert_with(|| Box::new([[0; HYPERLOGLOG_REGISTER_COUNT]; 2]));
-        // The upper bits of the flow hash select the backend, so they are not uniform among one
-        // backend's flows. Multiplying mixes the lower bits into them.
+        // The upper bits of the flow hash select the backend, so they are not uniformly distributed
+        // among one backend's flows. The multiplication mixes the lower bits into the upper bits.
         let hash = hash.wrapping_mul(GOLDEN_RATIO_MULTIPLIER);
         let rank = ((hash << REGISTER_INDEX_BITS) | 1 << (REGISTER_INDEX_BITS - 1)).leading_zeros() as u8 + 1;
         let register =
@@ -58,8 +58,8 @@ impl FlowCountEstimator {
         self.estimate_including_ebpf_flows(now, None)
     }
 
-    /// Like [`Self::estimate`], but merged with the eBPF program's registers. A flow that both have
-    /// seen counts once.
+    /// Like [`Self::estimate`], but also includes the eBPF program's registers. A flow counts once
+    /// even if both the engine and the eBPF program have seen it.
     pub(crate) fn estimate_including_ebpf_flows(
         &self,
         now: BootTime,

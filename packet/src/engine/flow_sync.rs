@@ -39,9 +39,9 @@ use crate::time::BootTime;
 /// microseconds.
 pub const MAX_FLOW_SLOTS_PER_SCAN: usize = 1000;
 
-/// The cursor value at which a full synchronisation moves on from the flow table to the source IP
-/// persistence table. Persistence entries are sent last, so that they override the entries that the
-/// receiving node has derived from the flows.
+/// A full synchronisation scans the flow table first, and starts on the source IP persistence table
+/// at this cursor value. The receiving node derives persistence entries from the flows. The real
+/// entries are sent last so that they override the derived ones.
 const PERSISTENCE_TABLE_SCAN_START: usize = MAX_FLOWS;
 
 enum FlowImportResult {
@@ -267,8 +267,8 @@ impl SyncedFlowImporter<'_> {
         flows.register_flow(inserted.flow_id);
         flows.attach_flow_to_persistence_entry(inserted.flow_id, !is_sole_owner);
         if is_sole_owner {
-            // Send the flow on to the standby nodes now. They may already have finished their full
-            // synchronisation, and would otherwise miss the flow.
+            // Forward the flow to the standby nodes now. If they have already finished their full
+            // synchronisation, they would otherwise miss it.
             flows.flow_table.set_synced(inserted.flow_id, false);
             flows.sync_new_flow(inserted.flow_id, now);
         }
@@ -304,8 +304,8 @@ impl SyncedFlowImporter<'_> {
         let id = active
             .and_then(|b| flows.flow_table.find_by_backend_key(&bound(b.address, b.port)))
             .or_else(|| {
-                // Also try the backend's former addresses, because this node may have a newer
-                // configuration than the sender, in which the backend was changed or removed.
+                // Also try the backend's former addresses. This node's configuration may be newer
+                // than the sender's, and may have changed or removed the backend.
                 let earlier = flows.service_and_backend_states.backend_endpoints(
                     flows.service_and_backend_states.service_state_index(index),
                     binding.backend,
@@ -320,14 +320,14 @@ impl SyncedFlowImporter<'_> {
         FlowImportResult::Applied
     }
 
-    /// Handles a peer's report that a flow has ended. A full-NAT TCP flow is kept in the closed
-    /// state while the backend may still be in TIME_WAIT. The peer does the same, so both nodes
-    /// agree on which SNAT ports are free and select the same port for a new connection.
+    /// Handles a peer's report that a flow has ended. Like the peer, this node keeps a full-NAT TCP
+    /// flow in the closed state while the backend may still be in TIME_WAIT. Both nodes therefore
+    /// agree on the free SNAT ports, and select the same port for a new connection.
     fn close_adopted_flow(&mut self, id: FlowId, index: u16, now: BootTime) {
         let flow = self.flows.flow_table.get(id);
-        // Keep a flow to a dead backend, so that this node can reset the connection too. In an
-        // active-active group, another node may send the client a TCP probe, and the client's
-        // response may arrive at this node.
+        // Keep the flow if its backend is dead, so that this node can reset the connection too. In
+        // an active-active group, another node may send the client a TCP probe. The client's
+        // response may then arrive at this node.
         let awaits_reset = self.flows.service_and_backend_states.service(flow.service()).is_active_active
             && self
                 .flows

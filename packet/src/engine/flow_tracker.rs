@@ -23,10 +23,10 @@ use crate::flow::{
 };
 use crate::time::BootTime;
 
-/// Maximum number of flows per second that are sent to other nodes before they are confirmed, for
-/// example by a completed handshake. A service normally needs fewer, even after its backends have
-/// changed. The limit costs about 200 KB/s per standby. If a SYN flood reaches it, the remaining
-/// flows are sent once they are confirmed.
+/// Maximum number of unconfirmed flows (for example, without a completed handshake) that are sent
+/// to other nodes per second. A service normally stays below this rate, even after its backends
+/// have changed. Traffic at the limit is about 200 KB/s per standby. If a SYN flood reaches the
+/// limit, the excess flows are sent only after they are confirmed.
 pub(crate) const UNCONFIRMED_FLOW_SYNCS_PER_SECOND: u32 = 10_000;
 
 /// The flow table, together with everything that must be updated when it changes: the counters, the
@@ -41,9 +41,9 @@ pub(crate) struct FlowTracker {
     pub(crate) new_flow_limiter: TokenBucket,
     /// Rate limit on synchronising flows before they are confirmed.
     unconfirmed_sync_limiter: TokenBucket,
-    /// The number of half-open flows (no backend response yet) that use the SNAT port range from
-    /// which the eBPF program also allocates. Evicted flows stay in this count until they would
-    /// have timed out (see `evicted_half_open_counts`).
+    /// The number of half-open flows (no backend response yet) in the shared SNAT port range. Both
+    /// the engine and the eBPF program allocate from that range. An evicted flow stays in this
+    /// count until it would have timed out (see `evicted_half_open_counts`).
     pub(crate) half_open_count: u32,
     evicted_half_open_counts: EvictedHalfOpenCounts,
 }
@@ -79,8 +79,8 @@ impl FlowTracker {
         if flow.received_in_sync_round() != 0
             && self.service_and_backend_states.service(flow.service()).is_active_active
         {
-            // The flow came from a peer, but a router now sends its packets to this node. From now
-            // on, this node reports the flow as active to the other nodes.
+            // A peer synchronised this flow, but a router now sends the flow's packets to this
+            // node. From now on, this node tells the other nodes that the flow is active.
             self.flow_table.mark_as_locally_owned(id);
         }
         self.update_cache(id, &state_change);
@@ -163,8 +163,8 @@ impl FlowTracker {
         self.unregister_flow(flow);
     }
 
-    /// Unregisters a flow whose idle timeout expired. In an active-active group, other nodes are
-    /// not notified about an open flow, because it may continue through one of them.
+    /// Unregisters a flow whose idle timeout expired. In an active-active group, an open flow may
+    /// continue through another node. The other nodes are therefore not notified about such a flow.
     pub(crate) fn unregister_expired_flow(&mut self, flow: &Flow) {
         let may_continue = matches!(flow.state(), State::Established | State::Udp);
         if !(may_continue && self.service_and_backend_states.service(flow.service()).is_active_active) {
@@ -282,8 +282,8 @@ impl FlowTracker {
         }
     }
 
-    /// Evicts long-idle established flows from a full table until `wanted` new flows fit. Memory is
-    /// bounded by the table size, so idle timeouts can be as long as connections need.
+    /// Evicts long-idle established flows from a full table until `wanted` new flows fit. The table
+    /// size alone bounds memory use, so idle timeouts need not be short.
     pub(crate) fn evict_idle_flows(
         &mut self,
         wanted: usize,
@@ -323,9 +323,9 @@ impl FlowTracker {
         self.flow_table.set_synced(id, state_change.became_confirmed());
     }
 
-    /// Sends a new flow to other nodes once it is confirmed, for example by a completed handshake.
-    /// It is sent earlier, subject to a rate limit, if other nodes might select a different backend
-    /// from their Maglev tables.
+    /// Sends a new flow to other nodes once the flow is confirmed, for example by a completed
+    /// handshake. If other nodes might select a different backend from their Maglev tables, the
+    /// flow is sent before confirmation. A rate limit applies to these early updates.
     pub(super) fn sync_new_flow(&mut self, id: FlowId, now: BootTime) {
         let Some(outbox) = &mut self.outbox else { return };
         let flow = self.flow_table.get(id);
@@ -349,8 +349,8 @@ impl FlowTracker {
 }
 
 /// Sends a tracked flow to other nodes. They derive the client's source IP persistence entry from
-/// the flow's backend. If this node's persistence entry has a different backend, that entry is sent
-/// as well.
+/// the flow's backend. If this node's own persistence entry points to a different backend, this
+/// node sends the entry too.
 fn sync_tracked_flow(
     outbox: &mut dyn FlowOutbox,
     states: &ServiceAndBackendStates,

@@ -22,8 +22,8 @@ pub struct FlowSnatBinding {
 /// can use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FlowRecord {
-    /// The flow's key. It identifies the service by its cluster-wide ID, because the index that the
-    /// flow table uses is valid only on one node.
+    /// The flow's key. The key holds the service's cluster-wide ID, because the flow table's
+    /// service index is valid only on one node.
     pub key: FlowKey,
     /// Backend id.
     pub backend: u32,
@@ -37,16 +37,16 @@ pub struct FlowRecord {
 /// A change to a tracked flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FlowUpdate {
-    /// A flow was added. The update is not urgent, because a node that missed it would almost
-    /// always select the same backend anyway.
+    /// A flow was added. The update is not urgent: even without it, another node would almost
+    /// always select the same backend.
     Tracked(FlowRecord),
-    /// A flow was added whose backend other nodes may be unable to derive from the Maglev tables.
-    /// The update is urgent, because a node that takes over without it may break the connection.
+    /// A flow was added, and other nodes may be unable to derive its backend from the Maglev
+    /// tables. The update is urgent. Without it, a failover may break the connection.
     TrackedUrgent(FlowRecord),
     /// The flow was closed or removed. The key contains the service ID.
     Removed(FlowKey),
-    /// A full-NAT flow was closed or removed. This is a shorter encoding of `Removed`, which can be
-    /// used while the flow's backend is still configured.
+    /// A full-NAT flow was closed or removed. This variant is a shorter encoding of `Removed`. It
+    /// can be used only while the flow's backend is still configured.
     RemovedByBinding(FlowSnatBinding),
 }
 
@@ -112,9 +112,9 @@ pub trait FlowOutbox: Send {
 pub struct FlowImportCounts {
     /// Number of updates that were applied.
     pub applied: u32,
-    /// Number of updates that were rejected, because this node owns the group and its own flows
-    /// take precedence, or because the active forwarding plan has no such service, backend or SNAT
-    /// address.
+    /// Number of rejected updates. An update is rejected if this node owns the group and its own
+    /// flows take precedence. It is also rejected if the active forwarding plan lacks the service,
+    /// backend or SNAT address.
     pub rejected: u32,
     /// Number of updates that were dropped because the flow table is full.
     pub dropped_table_full: u32,

@@ -1,5 +1,5 @@
-//! Routes IP fragments the same way as their first fragment. The decision for a first fragment is
-//! cached briefly in a fixed-size table.
+//! Routes all fragments of an IP packet the same way as the first fragment. A fixed-size table
+//! briefly caches the routing decision for each first fragment.
 //!
 //! A later fragment that arrives before the first one is dropped (`fragment_before_first`); senders
 //! transmit the first fragment first. Packets are never reassembled, so an attacker cannot make the
@@ -89,9 +89,9 @@ pub(crate) struct FragmentCache {
 }
 
 impl FragmentCache {
-    /// Creates an empty cache that assigns identifications from `last_id + 1`. Each node starts at
-    /// a different value, so that a node does not repeat the previous owner's identifications after
-    /// a failover.
+    /// Creates an empty cache. The first IP identification that it assigns is `last_id + 1`. Each
+    /// node starts at a different value, so a new owner does not repeat the previous owner's
+    /// identifications.
     pub(crate) fn new(last_id: u16) -> FragmentCache {
         FragmentCache { buckets: Vec::new(), last_ip_id: last_id }
     }
@@ -136,8 +136,8 @@ impl FragmentCache {
         self.find(&FragmentKey { src: ip.src, dst: ip.dst, ip_identification: id, proto: ip.proto }, now)
     }
 
-    /// Assigns a new IP identification if `ip` is a first IPv4 fragment whose source is rewritten
-    /// to `src`.
+    /// Assigns a new IP identification to the first fragment of an IPv4 packet, if NAT rewrites its
+    /// source. `src` is the new source, if any.
     #[inline]
     pub(crate) fn assign_ip_id(&mut self, ip: &IpInfo, src: Option<Endpoint>) -> Option<u16> {
         if src.is_none() || ip.is_v6() || !matches!(ip.fragment, Fragment::First { .. }) {

@@ -22,8 +22,9 @@ pub enum Gso {
     UdpL4,
 }
 
-/// Offload metadata of a frame, as in `struct virtio_net_hdr` (virtio 1.2 §5.1.6). It is sent with
-/// the frame unchanged, unless the engine completes the checksum itself and clears it.
+/// Offload metadata of a frame, as in `struct virtio_net_hdr` (virtio 1.2 §5.1.6). The metadata is
+/// normally sent unchanged with the frame. The engine clears the metadata if it completes the
+/// checksum itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OffloadMetadata {
     /// Whether the checksum at `csum_start + csum_offset` is partial

@@ -1,5 +1,5 @@
-//! Builds the TCP segments that the engine sends to one end of a connection on behalf of the other
-//! end, and queues them together with relayed ICMP errors.
+//! Builds and queues the TCP segments that the engine generates itself. The engine sends them to
+//! one end of a connection on behalf of the other end. Relayed ICMP errors use the same queue.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -14,9 +14,8 @@ use crate::tables::Service;
 use crate::wire::ethernet::EtherType;
 use crate::wire::{self, NetworkLayer, ip, proto, tcp};
 
-/// Capacity of the transmit queue for generated frames, such as TCP resets. It is large enough for
-/// the frames that one batch of received packets and one batch of connection resets generate
-/// together.
+/// Capacity of the transmit queue for generated frames, such as TCP resets. The queue can hold the
+/// combined output of one batch of received packets and one batch of connection resets.
 const MAX_GENERATED_FRAMES: usize = 256;
 
 /// A complete Ethernet frame without offload metadata.
@@ -32,7 +31,7 @@ pub struct GeneratedFrame {
     pub lease_condition: LeaseCondition,
 }
 
-/// The addresses and the route of the segments to one end of a connection.
+/// The addresses and the route for sending generated TCP segments to one end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GeneratedTcpSegmentRoute {
     vip_group_id: u32,
@@ -45,7 +44,8 @@ pub(super) struct GeneratedTcpSegmentRoute {
 }
 
 impl GeneratedTcpSegmentRoute {
-    /// Returns the path to a client that connected to `port` of the service.
+    /// Returns the addresses and route for segments to a client. `port` is the service port that
+    /// the client connected to.
     pub(super) fn to_client(service: &Service, client: SocketAddr, port: u16) -> GeneratedTcpSegmentRoute {
         let src = SocketAddr::new(service.vip, port);
         GeneratedTcpSegmentRoute {
@@ -58,8 +58,8 @@ impl GeneratedTcpSegmentRoute {
     }
 
     /// Returns the addresses and route for segments to a backend. `src` is the connection's source
-    /// as the backend sees it. `port` is the client's destination port, which is kept if the
-    /// backend's configured port is 0.
+    /// as the backend sees it. `port` is the destination port that the client used; it is kept if
+    /// the backend's configured port is 0.
     pub(super) fn to_backend(
         service: &Service,
         src: SocketAddr,

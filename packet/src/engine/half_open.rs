@@ -15,13 +15,13 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// covers one second, and the ring must cover more than [`crate::flow::SYN_SENT_TIMEOUT`].
 const HALF_OPEN_EXPIRY_RING_SECONDS: usize = 32;
 
-/// Counts evicted half-open flows by the second (of `CLOCK_BOOTTIME`) in which they would have
-/// timed out.
+/// Counts evicted half-open flows, grouped by their original expiry time in seconds of
+/// `CLOCK_BOOTTIME`.
 #[derive(Debug, Default)]
 pub(super) struct EvictedHalfOpenCounts {
     /// Ring of flow counts, indexed by the second of the timeout.
     counts_by_expiry: [u32; HALF_OPEN_EXPIRY_RING_SECONDS],
-    /// The time, in seconds, of the oldest bucket in the ring buffer that has not been expired yet.
+    /// The time of the ring buffer's oldest unexpired bucket, in seconds.
     first_unexpired_second: u64,
 }
 
@@ -54,18 +54,18 @@ impl EvictedHalfOpenCounts {
     }
 }
 
-/// Maximum number of half-open flows in the lower SNAT port range, from which both user space and
-/// the eBPF program allocate. Further flows get a port in the upper range. Each flow in the lower
-/// range takes an eBPF map entry, so this limits the entries that a SYN flood can create. At
-/// 100,000 new flows per second, the limit is not reached if backends respond within 80 ms.
+/// Maximum number of half-open flows in the lower SNAT port range, which user space shares with the
+/// eBPF program. Further flows get a port in the upper range. Each flow in the lower range takes an
+/// eBPF map entry, so the limit caps the entries that a SYN flood can create. Even 100,000 new
+/// flows per second stay below the limit if backends respond within 80 ms.
 pub(crate) const MAX_HALF_OPEN: u32 = 8192;
 
-/// Shortest timeout of a half-open flow. A backend that has not responded by then has dropped the
-/// SYN, and the client retransmits it after one second (RFC 6298 §2.1).
+/// Shortest timeout of a half-open flow. If a backend has not responded by then, it has dropped the
+/// SYN. The client retransmits the SYN after one second (RFC 6298 §2.1).
 const MIN_SYN_SENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns how long a new flow waits for the backend's first response when `half_open` flows are
-/// already waiting.
+/// Returns how long a new flow waits for the backend's first response. `half_open` is the number of
+/// flows that are already waiting.
 ///
 /// Above half of [`MAX_HALF_OPEN`], the timeout falls linearly to [`MIN_SYN_SENT_TIMEOUT`], so that
 /// unanswered flows do not block the eBPF program from creating new ones. This follows pf's

@@ -131,8 +131,8 @@ pub(super) fn find_icmp_error_route(
     })
 }
 
-/// Finds the backend that must receive an ICMP error. The error quotes a response that the service
-/// at `index` sent from `port` to `client`.
+/// Finds the backend that must receive an ICMP error. The error quotes a response from the service
+/// to `client`. `index` identifies the service, and `port` is the response's source port.
 fn route_icmp_error_to_backend(
     cx: &FrameContext<'_>,
     flows: &FlowTracker,

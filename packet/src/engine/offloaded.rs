@@ -26,7 +26,8 @@ use crate::time::BootTime;
 /// program would have to pass every SYN to user space.
 const FLOW_ENTRIES_RESERVED_FOR_EBPF: usize = 256;
 
-/// The eBPF program's report that it created an offloaded flow or changed its state.
+/// A report from the eBPF program: it has created an offloaded flow, or has changed such a flow's
+/// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowEvent {
     /// The flow's client-side key.
@@ -155,8 +156,8 @@ impl FlowEventApplier<'_> {
         }
     }
 
-    /// Returns the key that matches the backend's responses for this flow, and the service's idle
-    /// timeout. If the service or backend is no longer configured, rejects the flow and returns
+    /// Returns the service's idle timeout and the lookup key for the backend's responses in this
+    /// flow. If the service or backend is no longer configured, rejects the flow and returns
     /// `None`.
     fn resolve_backend_or_reject_flow(&mut self, event: &FlowEvent) -> Option<(BackendKey, Duration)> {
         let service = event.key.service;

@@ -19,16 +19,16 @@ use crate::plan::Protocol;
 use crate::tables::Service;
 use crate::time::BootTime;
 
-/// Divisors that derive the size limits of the persistence table from the flow table's capacity.
-/// The first is for clients without a confirmed flow (by default 131,072 entries), and the second
-/// for clients with one (262,144 entries).
+/// The persistence table has two size limits, each equal to the flow table's capacity divided by
+/// one of these values. The first limit is for clients without a confirmed flow (131,072 entries by
+/// default). The second is for clients with a confirmed flow (262,144 entries).
 const PERSISTENCE_TABLE_CAPACITY_DIVISORS: [usize; 2] = [8, 4];
 /// The longest delay before an expired persistence entry is removed. It lets one timer event remove
 /// many entries.
 const MAX_EXPIRED_ENTRY_REMOVAL_DELAY: Duration = Duration::from_secs(1);
-/// The bit of [`FlowRecord::encoded_flow_state`] that marks a record as a persistence entry instead
-/// of a flow. No valid flow state sets this bit, so a node that does not support persistence
-/// rejects the record. In such a record, the client port field carries the prefix length.
+/// This bit of [`FlowRecord::encoded_flow_state`] marks a record as a persistence entry instead of
+/// a flow. In such a record, the client port field carries the prefix length. No valid flow state
+/// sets the bit, so nodes without persistence support reject the record.
 const SYNC_RECORD_IS_PERSISTENCE_BIT: u8 = 0x80;
 /// The bit of [`FlowRecord::encoded_flow_state`] that holds [`ClientPersistenceEntry::has_confirmed_flow`].
 const SYNC_RECORD_IS_CONFIRMED_BIT: u8 = 0x01;
@@ -114,8 +114,8 @@ pub(super) struct PersistenceTable {
     /// The numbers of unconfirmed and confirmed persistence entries. `capacities` has their limits.
     unconfirmed_and_confirmed_entry_counts: [usize; 2],
     unconfirmed_and_confirmed_entry_limits: [usize; 2],
-    /// How often a full persistence table caused a confirmed client's entry to be evicted or not to
-    /// be created.
+    /// Counts how often a confirmed client lost or was denied an entry because the persistence
+    /// table was full.
     pub(super) table_full_count: u64,
     now: BootTime,
 }
@@ -137,8 +137,8 @@ impl PersistenceTable {
         }
     }
 
-    /// Sets the current time, from which persistence timeouts are computed. The caller sets it once
-    /// before it processes flows, so that the many functions that end a flow need no time
+    /// Sets the current time for computing persistence timeouts. The caller sets the time once
+    /// before it processes flows. The many functions that end a flow therefore need no time
     /// parameter.
     #[inline]
     pub(super) fn set_time(&mut self, now: BootTime) {
@@ -157,7 +157,7 @@ impl PersistenceTable {
     }
 
     /// Returns the client's persistence entry, encoded for synchronisation to other nodes. Returns
-    /// `None` unless the entry points to a different backend than `flow` uses.
+    /// `None` if there is no entry, or if the entry and `flow` have the same backend.
     pub(super) fn export_entry_if_backend_differs(
         &self,
         states: &ServiceAndBackendStates,
@@ -168,7 +168,7 @@ impl PersistenceTable {
     }
 
     /// Stores a persistence entry that was received from another node. An existing entry changes
-    /// its backend only with `reassign`. Returns whether the entry was stored.
+    /// its backend only if `reassign` is true. Returns whether the entry was stored.
     pub(super) fn import_sync_record(
         &mut self,
         service: &Service,
@@ -188,8 +188,8 @@ impl PersistenceTable {
         is_stored
     }
 
-    /// Removes at most `budget` expired unconfirmed persistence entries, and as many confirmed
-    /// ones.
+    /// Removes expired persistence entries: at most `budget` unconfirmed entries and at most
+    /// `budget` confirmed entries.
     pub(super) fn expire(&mut self, budget: usize) {
         for kind in 0..self.idle_entries_by_expiry.len() {
             for _ in 0..budget {
@@ -214,8 +214,8 @@ impl PersistenceTable {
         self.client_entries[*self.entry_index_by_client.get(key)? as usize].as_ref()
     }
 
-    /// Adds a flow to the client's persistence entry, which is created if necessary. Returns
-    /// `false` if the table has no capacity for it.
+    /// Adds a flow to the client's persistence entry, and creates the entry if necessary. Returns
+    /// `false` if the table has no room for a new entry.
     fn add_flow(&mut self, key: ClientKey, backend: u32, reassign: bool, confirmed: bool) -> bool {
         if let Some(&slot) = self.entry_index_by_client.get(&key)
             && let Some(entry) = &mut self.client_entries[slot as usize]
@@ -281,8 +281,8 @@ impl PersistenceTable {
         }
     }
 
-    /// Removes a flow from the client's persistence entry. The timeout starts if that was the last
-    /// flow.
+    /// Removes a flow from the client's persistence entry. If it was the last flow, the entry's
+    /// timeout starts.
     fn remove_flow(&mut self, key: &ClientKey, timeout: Duration) {
         let Some(&slot) = self.entry_index_by_client.get(key) else { return };
         let Some(entry) = &mut self.client_entries[slot as usize] else { return };
@@ -307,8 +307,9 @@ impl PersistenceTable {
     }
 }
 
-/// Returns the index of the backend that persistence selects for a new flow of `client`, if the
-/// client has an entry and that backend can still serve it. `index` is the service's table index.
+/// Returns the index of the backend that source IP persistence selects for a new flow of `client`.
+/// Returns `None` if the client has no entry, or if the backend can no longer serve the client.
+/// `index` is the service's index in the forwarding tables.
 pub(super) fn persistent_backend(
     flows: &FlowTracker,
     (service, index): (&Service, u16),
@@ -323,8 +324,8 @@ pub(super) fn persistent_backend(
         return Some(place);
     }
     // A UDP flow that never pauses is eventually moved off a draining backend
-    // (`ServiceAndBackendStates::must_leave_draining_backend`). Source IP persistence must not select that
-    // backend for it again.
+    // (`ServiceAndBackendStates::must_leave_draining_backend`). Source IP persistence must not send
+    // the flow back to that backend.
     let draining_since = flows
         .service_and_backend_states
         .backend(flows.service_and_backend_states.backend_state_index(index, place))
@@ -336,8 +337,9 @@ pub(super) fn persistent_backend(
 
 /// Keeps the persistence table in step with the flow table.
 impl FlowTracker {
-    /// Attaches a new flow to its client's persistence entry to keep that entry alive, if its
-    /// service has persistence. With `reassign`, an existing entry changes to the flow's backend.
+    /// If the service uses persistence, attaches a new flow to its client's persistence entry. The
+    /// flow then keeps the entry alive. If `reassign` is true, an existing entry switches to the
+    /// flow's backend.
     pub(super) fn attach_flow_to_persistence_entry(&mut self, id: FlowId, reassign: bool) {
         let flow = self.flow_table.get(id);
         let Some((prefix_len, _)) = self.service_and_backend_states.service(flow.service()).persistence

@@ -16,8 +16,9 @@ fn local_date_time(unix_ms: u64, zone: &TimeZone) -> DateTime {
         .saturating_add(utc_offset_at_timestamp(unix_ms, zone).duration_since(Offset::UTC))
 }
 
-/// Formats a Unix time as local time followed by UTC: `2026-03-01 23:00:00 (22:00:00Z)`. If the
-/// local time is UTC, as on most servers, this returns [`time::format_timestamp`].
+/// Formats a Unix time as local time followed by UTC: `2026-03-01 23:00:00 (22:00:00Z)`. Most
+/// servers use UTC as their local time. In that case, this function returns the result of
+/// [`time::format_timestamp`].
 pub fn format_local_and_utc(unix_ms: u64) -> String {
     if utc_offset_at_timestamp(unix_ms, &TimeZone::system()).is_zero() {
         return time::format_timestamp(unix_ms);

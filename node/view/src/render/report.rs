@@ -11,12 +11,12 @@ use super::table::Table;
 use super::time::format_duration;
 use super::{clock, format_bytes, format_count, pluralize};
 
-/// Maximum number of rows in each table of the report. For further rows, only their number is
-/// shown.
+/// Maximum number of rows in each table of the report. The report shows only a count of the omitted
+/// rows.
 const MAX_REPORT_TABLE_ROWS: usize = 12;
 /// Maximum number of intervals in the table of a service's traffic over time.
 const MAX_TRAFFIC_INTERVALS: u64 = 24;
-/// Maximum number of changes by administrators that the report lists.
+/// The report lists at most this many changes by administrators.
 const MAX_LISTED_CHANGES: usize = 12;
 
 /// Formats a report. Unless `all` is set, each table is limited to its first rows.
@@ -154,7 +154,8 @@ fn summarize_problems(report: &ReportResponse) -> String {
     }
 }
 
-/// Returns the time within the report's period during which at least one outage affected clients.
+/// Returns the total duration of client outages in the report's period. Overlapping outages count
+/// once.
 pub fn outage_time_ms(report: &ReportResponse) -> u64 {
     let (mut total, mut counted_until) = (0, report.since_unix_ms);
     for outage in &report.client_outages {
@@ -172,8 +173,8 @@ pub fn count_owner_changes(owners: &[Ownership]) -> u64 {
     merge_ownership_periods(owners).windows(2).filter(is_one).count() as u64
 }
 
-/// Simplifies the ownership history of a VIP group. Consecutive periods with the same owner are
-/// merged, and gaps without an owner are dropped if they are shorter than a second.
+/// Simplifies the ownership history of a VIP group. Merges consecutive periods that have the same
+/// owner. Drops ownerless periods that are shorter than a second.
 fn merge_ownership_periods(owners: &[Ownership]) -> Vec<Ownership> {
     let mut merged: Vec<Ownership> = Vec::new();
     for next in owners {
@@ -211,7 +212,8 @@ fn traffic_table_cells(traffic: Option<&ServiceTraffic>) -> [String; 4] {
     [traffic.connections.to_string(), format_bytes(traffic.bytes), traffic.errors.to_string(), unanswered]
 }
 
-/// Returns a table of one service's traffic, with an interval that makes it fit on one screen.
+/// Returns a table of one service's traffic over time. The time per row is chosen so that the table
+/// fits on one screen.
 fn traffic_over_time_table(points: &[TrafficPoint], (since_ms, until_ms): (u64, u64), all: bool) -> Table {
     const MINUTE_MS: u64 = 60_000;
     let steps = [5, 15, 30, 60, 120, 360, 720, 1440].map(|minutes| minutes * MINUTE_MS);

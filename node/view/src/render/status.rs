@@ -280,7 +280,7 @@ pub fn format_service(service: &wire::ServiceStatus) -> String {
     format_service_with_settings(service, &[])
 }
 
-/// Formats a service with its backends, and with a labelled line for each of `settings`.
+/// Formats a service and its backends. Adds one labelled line for each entry in `settings`.
 pub fn format_service_with_settings(service: &wire::ServiceStatus, settings: &[(&str, String)]) -> String {
     let mut out = String::new();
     let vip = format_service_endpoints(service);

@@ -23,8 +23,8 @@ pub fn format_timestamp(unix_ms: u64) -> String {
 }
 
 /// Converts a Unix time to a date and time in UTC, saturating at the end of the year 9999.
-/// `jiff::Timestamp` ends a day earlier, before the expiry date of a certificate that never
-/// expires.
+/// Certificates without an expiry use that date. `jiff::Timestamp` cannot represent it, because its
+/// range ends a day earlier.
 pub(super) fn utc_date_time(unix_ms: u64) -> DateTime {
     let since_epoch = SignedDuration::from_millis(i64::try_from(unix_ms).unwrap_or(i64::MAX));
     jiff::civil::datetime(1970, 1, 1, 0, 0, 0, 0).saturating_add(since_epoch)
