@@ -1,5 +1,5 @@
 //! Runs a data path and its lease renewal thread in a separate process, so that tests can pause or
-//! kill them. `lane-child PORT LANE` serves `komainu_tests::lane::dsr_plan(PORT)` on `eth0` in the
+//! kill them. `lane-child PORT LANE` serves `komainu_tests::data_path::dsr_plan(PORT)` on `eth0` in the
 //! current network namespace. The process runs until it is killed.
 
 use std::process::ExitCode;
