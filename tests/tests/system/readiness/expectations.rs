@@ -88,7 +88,7 @@ fn expect_requests_to_succeed(
     deadlines: DeadlineStrictness,
     final_owner: Option<&str>,
 ) -> Result<String, String> {
-    let is_slow = scenario.fault.is_in_routing_daemon() || scenario.fault == Fault::HookFails;
+    let is_slow = scenario.fault.is_in_routing_daemon() || scenario.fault.is_in_owner_hook();
     let deadline = if is_slow { SLOW_RECOVERY_DEADLINE } else { RECOVERY_DEADLINE };
     let (watch_at_least, limit) = match deadlines {
         DeadlineStrictness::Strict => (deadline, deadline),

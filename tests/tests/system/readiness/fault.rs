@@ -52,6 +52,7 @@ impl ReadinessFixture {
             Fault::TableFlushed => _ = self.run_ip_command(node, "route flush table 177"),
             Fault::HostDeviceDown => _ = self.run_ip_command(node, "link set kmhost0 down"),
             Fault::HookFails => self.install_owner_hook(node, false),
+            Fault::HookHung => write_script(&self.host_file_path(node, "hook"), "#!/bin/sh\nexec sleep 60\n"),
             Fault::Removed => {
                 let other = self.test_bed.other_balancer(node);
                 cluster.cli_expect_success(&other, &["node", "drain", node]).unwrap();
@@ -86,6 +87,7 @@ impl ReadinessFixture {
             | Fault::TableFlushed
             | Fault::HostDeviceDown
             | Fault::HookFails
+            | Fault::HookHung
             | Fault::Removed => {}
         }
     }

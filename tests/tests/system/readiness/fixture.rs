@@ -195,8 +195,10 @@ impl ReadinessFixture {
             }
             if layout == Layout::Cloud {
                 site.install_owner_hook(node, true);
-                let table =
-                    format!("[owner_hook]\nprogram = \"{}\"\n", site.host_file_path(node, "hook").display());
+                let table = format!(
+                    "[owner_hook]\nprogram = \"{}\"\ntimeout_ms = 5000\n",
+                    site.host_file_path(node, "hook").display()
+                );
                 cluster.append_to_config_table(node, "service", "fabric = \"routed\"").unwrap();
                 cluster.append_node_config(node, &table).unwrap();
             }

@@ -68,6 +68,8 @@ dimension! {
         TableFlushed,
         HostDeviceDown,
         HookFails,
+        /// The owner hook never exits, so the daemon kills it after its `timeout_ms`.
+        HookHung,
         /// The node is drained and removed from the cluster while its daemon keeps running.
         Removed,
     }
@@ -98,6 +100,10 @@ impl Layout {
 }
 
 impl Fault {
+    pub fn is_in_owner_hook(self) -> bool {
+        matches!(self, Fault::HookFails | Fault::HookHung)
+    }
+
     /// Returns whether the fault concerns the routing daemon or its configuration.
     pub fn is_in_routing_daemon(self) -> bool {
         matches!(self, Fault::RoutingDead | Fault::RoutingHung | Fault::SessionDown | Fault::WrongTable)
@@ -162,7 +168,7 @@ impl Scenario {
             Fault::BackendPathDrops => self.mode != Mode::Local,
             Fault::TableFlushed => self.layout.uses_bgp(),
             Fault::HostDeviceDown => self.layout.uses_bgp() || self.mode == Mode::Local,
-            Fault::HookFails => self.layout == Layout::Cloud,
+            Fault::HookFails | Fault::HookHung => self.layout == Layout::Cloud,
             Fault::Removed => self.fault_location != Location::Both,
             fault => !fault.is_in_routing_daemon() || self.layout.uses_bgp(),
         };
@@ -179,7 +185,7 @@ impl Scenario {
     pub fn is_survivable_fault(&self) -> bool {
         // A failing owner hook is survivable even on both balancers, because the VIP stays routed
         // to the current owner.
-        self.fault_location != Location::Both || self.fault.heals_itself() || self.fault == Fault::HookFails
+        self.fault_location != Location::Both || self.fault.heals_itself() || self.fault.is_in_owner_hook()
     }
 
     /// Returns whether the scenario's name contains all comma-separated words of `filter`. A word
