@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use komainu_proto::domain::NodeId;
 
 use crate::api::NodeIdentity;
-use crate::pair::PairPolicy;
+use crate::pair::TwoNodePartitionPolicy;
 use crate::timing::Timing;
 
 /// The startup configuration of a node. All other settings come from the node's Raft store on disk.
@@ -28,7 +28,7 @@ pub struct Config {
     /// Raft store.
     pub raft_id_random_part: u64,
     /// How a pair without a witness behaves when the two balancers lose contact.
-    pub two_node_partition_policy: PairPolicy,
+    pub two_node_partition_policy: TwoNodePartitionPolicy,
 }
 
 /// Another node, as listed in the node file.

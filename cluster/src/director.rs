@@ -42,14 +42,14 @@ use komainu_proto::domain::{GroupId, NodeId, Role};
 use crate::api::SelfHealth;
 use crate::flapping::FlapDamping;
 use crate::handover::{HandoverReason, PendingHandovers};
-use crate::lease::{GroupOwnership, LeaseCore};
+use crate::lease::{GroupOwnership, LeaseStateMachine};
 use crate::state::{Change, GroupState, State};
 use crate::time::Instant;
 
 mod reason;
 mod selection;
 
-use self::selection::ReadinessOwnerSelector;
+use self::selection::ReadinessBasedOwnerSelector;
 
 /// The delay before leadership moves to the node that owns all groups. During the delay, ownership
 /// must not change and the owner's heartbeats must not be interrupted.
@@ -101,7 +101,7 @@ pub struct OwnershipDirector {
     /// How often each group's preferred node has lost ownership of the group. This is kept across
     /// terms.
     flap_damping: FlapDamping,
-    owner_selector_by_readiness: ReadinessOwnerSelector,
+    readiness_based_owner_selector: ReadinessBasedOwnerSelector,
 }
 
 /// A proposed change of ownership. An assignment has the new epoch and the new owner. A release has
@@ -123,7 +123,7 @@ pub struct OwnershipDecision {
 /// A balancer with a working data path. It may have a link down only if the other balancers have
 /// lost links too.
 #[derive(Clone, Copy, Debug)]
-struct WorkingBalancer {
+struct OperationalBalancerStatus {
     node: NodeId,
     /// Whether the node's forwarding tables are recent enough for it to take a new group.
     has_recent_forwarding_tables: bool,
@@ -175,7 +175,7 @@ impl OwnershipDirector {
     pub fn decide_ownership_changes(
         &mut self,
         state: &State,
-        lease_core: &mut LeaseCore,
+        lease_core: &mut LeaseStateMachine,
         now: Instant,
     ) -> Vec<OwnershipDecision> {
         self.first_decision_at.get_or_insert(now);
@@ -188,7 +188,7 @@ impl OwnershipDirector {
         for group in &state.groups {
             let candidates = self.candidates(group, &operational, now);
             let candidates = self
-                .owner_selector_by_readiness
+                .readiness_based_owner_selector
                 .best_candidates(group, candidates, &drained, state, lease_core, now);
             if let Some(change) =
                 self.decide_group_owner(group, state, &candidates, &mut load, lease_core, now)
@@ -197,7 +197,7 @@ impl OwnershipDirector {
                 out.push(OwnershipDecision { change, reason });
             }
         }
-        self.owner_selector_by_readiness.retain_existing_groups(state);
+        self.readiness_based_owner_selector.retain_existing_groups(state);
         self.pending_handovers.retain_existing_groups(|id| state.group(id).is_some());
         self.last_proposals.retain(|id, (proposal, _)| {
             state.group(*id).is_some_and(|g| g.epoch <= proposal.ownership_epoch)
@@ -213,7 +213,7 @@ impl OwnershipDirector {
     /// Another balancer still reaches those backends, so the fault may be on the owner and the
     /// group may soon fail over.
     pub fn suspect_health_checks(&self, state: &State, now: Instant) -> BTreeSet<(GroupId, NodeId)> {
-        self.owner_selector_by_readiness.suspect_health_checks(state, now)
+        self.readiness_based_owner_selector.suspect_health_checks(state, now)
     }
 
     /// Records that a change could not be proposed, so that it is retried without delay.
@@ -229,7 +229,7 @@ impl OwnershipDirector {
     pub fn next_leader(
         &self,
         state: &State,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
         me: NodeId,
         led_since: Instant,
         now: Instant,
@@ -323,9 +323,9 @@ impl OwnershipDirector {
     fn operational_nodes(
         &self,
         state: &State,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
         now: Instant,
-    ) -> (Vec<WorkingBalancer>, Vec<OwnerCandidate>) {
+    ) -> (Vec<OperationalBalancerStatus>, Vec<OwnerCandidate>) {
         let floor = self.min_log_index_for_new_owner(now);
         let me = lease_core.raft_id();
         let mut all: Vec<(NodeId, SelfHealth, u64)> = Vec::new();
@@ -369,20 +369,20 @@ impl OwnershipDirector {
             }
             all.retain(|(node, ..)| !is_drained(node));
         }
-        let operational = |(node, health, installed): (NodeId, SelfHealth, u64)| WorkingBalancer {
+        let operational = |(node, health, installed): (NodeId, SelfHealth, u64)| OperationalBalancerStatus {
             node,
             has_recent_forwarding_tables: installed >= floor,
             reaches_gateway: reaches_gateway(&health),
             has_lost_backend_link: degraded,
         };
-        let mut out: Vec<WorkingBalancer> = all.into_iter().map(operational).collect();
+        let mut out: Vec<OperationalBalancerStatus> = all.into_iter().map(operational).collect();
         out.sort_by_key(|a| (a.node != me.node(), a.node));
         (out, drained)
     }
 
     /// Records the time at which each node became eligible, and the time at which its gateway's
     /// reachability last changed.
-    fn track_eligibility(&mut self, operational: &[WorkingBalancer], now: Instant) {
+    fn track_eligibility(&mut self, operational: &[OperationalBalancerStatus], now: Instant) {
         self.all_nodes_lost_backend_link = operational.iter().any(|a| a.has_lost_backend_link);
         let is_operational = |node: &NodeId| operational.iter().any(|a| a.node == *node);
         self.gateway_reachability.retain(|node, _| is_operational(node));
@@ -422,7 +422,7 @@ impl OwnershipDirector {
     fn candidates(
         &self,
         group: &GroupState,
-        operational: &[WorkingBalancer],
+        operational: &[OperationalBalancerStatus],
         now: Instant,
     ) -> Vec<OwnerCandidate> {
         let lasts = |(reaches_gateway, since): &(bool, Instant), r| {
@@ -458,7 +458,7 @@ impl OwnershipDirector {
         state: &State,
         candidates: &[OwnerCandidate],
         load: &mut BTreeMap<NodeId, usize>,
-        lease_core: &mut LeaseCore,
+        lease_core: &mut LeaseStateMachine,
         now: Instant,
     ) -> Option<Change> {
         let own = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
@@ -484,7 +484,7 @@ impl OwnershipDirector {
             return None;
         }
         let drained = group.owner.is_some_and(|owner| state.drained.contains(&owner));
-        if self.must_wait_for_flows(group, target, followers.as_deref(), drained, lease_core, now) {
+        if self.must_wait_for_flow_sync(group, target, followers.as_deref(), drained, lease_core, now) {
             return None;
         }
         let assign = |node| Change::Assign { group: group.id, node, epoch: group.epoch + 1 };
@@ -537,7 +537,7 @@ impl OwnershipDirector {
     fn has_owner_lost_flows(
         &self,
         group: &GroupState,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
         followers: Option<&[NodeId]>,
     ) -> bool {
         let own = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
@@ -550,7 +550,7 @@ impl OwnershipDirector {
         &self,
         group: &GroupState,
         candidates: &[OwnerCandidate],
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
     ) -> Vec<NodeId> {
         let synced = |c: &&OwnerCandidate| {
             if c.node == lease_core.raft_id().node() {
@@ -572,7 +572,7 @@ impl OwnershipDirector {
         &self,
         state: &State,
         candidates: &[OwnerCandidate],
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
         now: Instant,
     ) -> bool {
         let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer).count();
@@ -584,13 +584,13 @@ impl OwnershipDirector {
 
     /// Returns whether the handover should wait, because the owner still works and the new owner
     /// does not have its flows yet.
-    fn must_wait_for_flows(
+    fn must_wait_for_flow_sync(
         &mut self,
         group: &GroupState,
         target: Option<NodeId>,
         followers: Option<&[NodeId]>,
         drained: bool,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
         now: Instant,
     ) -> bool {
         let (Some(owner), Some(to)) = (group.owner, target.filter(|t| Some(*t) != group.owner)) else {
@@ -608,7 +608,7 @@ impl OwnershipDirector {
         };
         let why = match () {
             () if stepping_down || self.leaving_nodes.contains(&owner) || drained => HandoverReason::Leaving,
-            () if self.owner_selector_by_readiness.replacement_reason(group).is_some() => {
+            () if self.readiness_based_owner_selector.replacement_reason(group).is_some() => {
                 HandoverReason::Leaving
             }
             () if group.wanted.is_some() => HandoverReason::Switchover,
@@ -627,7 +627,12 @@ impl OwnershipDirector {
 
     /// Returns the changes that free reserved addresses. An address that was removed from a group
     /// stays reserved until its former owner can no longer answer for it.
-    fn addresses_to_free(&mut self, state: &State, lease_core: &LeaseCore, now: Instant) -> Vec<Change> {
+    fn addresses_to_free(
+        &mut self,
+        state: &State,
+        lease_core: &LeaseStateMachine,
+        now: Instant,
+    ) -> Vec<Change> {
         let mut nodes: BTreeMap<NodeId, u64> = BTreeMap::new();
         for h in &state.held {
             let newest = nodes.entry(h.node).or_default();
@@ -661,7 +666,7 @@ impl OwnershipDirector {
 }
 
 /// Returns whether every group that is owned by another live node has a valid lease.
-fn all_owners_have_leases(state: &State, lease_core: &LeaseCore, me: NodeId, now: Instant) -> bool {
+fn all_owners_have_leases(state: &State, lease_core: &LeaseStateMachine, me: NodeId, now: Instant) -> bool {
     let living = |n: &NodeId| *n != me && lease_core.peer(*n).is_some_and(|p| p.alive);
     state
         .groups

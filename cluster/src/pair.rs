@@ -1,8 +1,8 @@
 //! Policies and timeouts for standalone mode (`solo`). They apply to a pair of balancers that has
 //! no witness.
 //!
-//! No algorithm can distinguish a dead peer from a network partition. Under [`PairPolicy::Safety`],
-//! the survivor waits for an operator. Under [`PairPolicy::Availability`], it enters standalone
+//! No algorithm can distinguish a dead peer from a network partition. Under [`TwoNodePartitionPolicy::Safety`],
+//! the survivor waits for an operator. Under [`TwoNodePartitionPolicy::Availability`], it enters standalone
 //! mode automatically when all of these hold:
 //!
 //! - The peer has been unreachable on every path for longer than any lease that it could hold.
@@ -52,7 +52,7 @@ const MAX_PROBE_DURATION: Duration = Duration::from_millis(200);
 
 /// How a pair without a witness behaves when the two balancers lose contact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PairPolicy {
+pub enum TwoNodePartitionPolicy {
     /// The survivor enters standalone mode automatically.
     Availability,
     /// The survivor waits for an operator.
@@ -78,13 +78,13 @@ pub struct ProbeResult {
 /// A node may have to abandon its log history (timeline) after a partition. These are the
 /// configuration changes that it would lose. They are saved for the operator.
 #[derive(Clone, Debug, PartialEq)]
-pub struct OrphanedChanges {
+pub struct DiscardedConfigChanges {
     /// The ID of the log history (timeline) that is being abandoned.
-    pub abandoned_timeline_id: u64,
+    pub abandoned_log_history_id: u64,
     /// The node whose log history continues after the partition.
     pub surviving_node: NodeId,
     /// The ID of the log history (timeline) that continues after the partition.
-    pub surviving_timeline: u64,
+    pub surviving_log_history_id: u64,
     /// The last configuration revision before the two Raft logs diverged, according to this node's
     /// log. It is `None` if this node was not in standalone mode and so cannot tell.
     pub base_revision: Option<u64>,

@@ -273,7 +273,7 @@ fn golden_leader_heartbeat_decodes_unchanged() {
         (beat.from, beat.cluster_id, beat.instance_id),
         (RaftId(RAFT_IDS[0]), RAFT_IDS[0], 0x1111_2222_3333_4444)
     );
-    assert_eq!((beat.sent_at, beat.term, beat.log_timeline_id), (Instant(77_000_000_123), 9, 8));
+    assert_eq!((beat.sent_at, beat.term, beat.raft_log_history_id), (Instant(77_000_000_123), 9, 8));
     assert!(beat.is_leader && !beat.is_reply && !beat.stepping_down && beat.health.is_eligible());
     assert_eq!(
         (beat.leader, beat.applied_index, beat.installed_tables_log_index),
@@ -389,7 +389,7 @@ fn golden_flow_sync_datagrams_decode_unchanged() {
 }
 
 /// Reads a golden file of `NAME HEX` lines, and returns each name with its decoded bytes.
-fn read_golden_calls(file: &str) -> Vec<(String, Vec<u8>)> {
+fn read_golden_hex_messages(file: &str) -> Vec<(String, Vec<u8>)> {
     let text = read_golden_text(file);
     text.lines()
         .map(|l| l.split_once(' ').unwrap())
@@ -402,7 +402,7 @@ fn golden_peer_requests_and_responses_decode_unchanged() {
     use cluster::answer::Answer as A;
     use cluster::question::Question as Q;
     let mut seen = Vec::new();
-    for (name, bytes) in read_golden_calls("peer_calls.txt") {
+    for (name, bytes) in read_golden_hex_messages("peer_calls.txt") {
         if name.starts_with("question") {
             let question = cluster::Question::decode(bytes.as_slice()).unwrap();
             assert_eq!((question.from, &*question.who), (2, "cn=operator"));
@@ -431,7 +431,7 @@ fn golden_peer_requests_and_responses_decode_unchanged() {
 
 #[test]
 fn golden_admin_api_messages_decode_unchanged() {
-    let calls = read_golden_calls("admin_calls.txt");
+    let calls = read_golden_hex_messages("admin_calls.txt");
     let bytes = |name| calls.iter().find(|c| c.0 == name).unwrap().1.as_slice();
     let status = admin::StatusResponse::decode(bytes("StatusResponse")).unwrap();
     let cluster = status.cluster.unwrap();

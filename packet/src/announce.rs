@@ -28,7 +28,7 @@
 //! without override, but that is for unverified addresses. A VIP has moved from another host and
 //! must replace existing cache entries.
 //!
-//! The schedule reads no clock and does no I/O. The caller calls [`Announcer::collect_due`] at
+//! The schedule reads no clock and does no I/O. The caller calls [`Announcer::collect_due_announcements`] at
 //! [`Announcer::next_deadline`] and checks the lease before sending each frame. Each interface has
 //! its own announcer.
 
@@ -60,7 +60,7 @@ pub const MAX_FAST_CONFLICT_RESPONSES: u8 = 5;
 /// Interval between announcements in a long-running address conflict. Conflicts that are this far
 /// apart count as separate incidents.
 pub const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of frames from one call of [`Announcer::collect_due`]. After a full batch, the
+/// Maximum number of frames from one call of [`Announcer::collect_due_announcements`]. After a full batch, the
 /// announcer pauses for [`ANNOUNCEMENT_BATCH_PAUSE`]. The resulting 6400 frames per second announce
 /// 300 addresses within 100 ms, without filling a send queue or triggering a switch's storm
 /// control.
@@ -275,7 +275,7 @@ impl Announcer {
 
     /// Appends the announcements that are due at `now` to `out`, at most [`MAX_ANNOUNCEMENTS_PER_BATCH`],
     /// and treats them as sent.
-    pub fn collect_due(&mut self, now: BootTime, out: &mut Vec<Announcement>) {
+    pub fn collect_due_announcements(&mut self, now: BootTime, out: &mut Vec<Announcement>) {
         if now < self.paused_until {
             return;
         }
@@ -313,7 +313,7 @@ impl Announcer {
         }
     }
 
-    /// Returns when [`Self::collect_due`] should be called next, or `None` if there are no
+    /// Returns when [`Self::collect_due_announcements`] should be called next, or `None` if there are no
     /// addresses.
     pub fn next_deadline(&self) -> Option<BootTime> {
         self.addresses_by_due_time.first().map(|&(at, _)| at.max(self.paused_until))
@@ -395,7 +395,7 @@ mod tests {
         let mut sent = Vec::new();
         while let Some(now) = announcer.next_deadline().filter(|at| *at <= time_at_ms(end)) {
             let mut out = Vec::new();
-            announcer.collect_due(now, &mut out);
+            announcer.collect_due_announcements(now, &mut out);
             assert!(out.len() <= MAX_ANNOUNCEMENTS_PER_BATCH);
             sent.extend(out.into_iter().map(|a| (now.since(time_at_ms(0)).as_millis() as u64, a)));
         }

@@ -166,7 +166,7 @@ impl ChecksumDelta {
 
     /// Returns the updated value of a partial checksum field, which holds a folded sum that is not
     /// inverted.
-    pub fn apply_to_partial(self, field: u16) -> u16 {
+    pub fn apply_to_partial_checksum(self, field: u16) -> u16 {
         OnesComplementSum(u64::from(field) + self.0).fold()
     }
 }
@@ -188,7 +188,7 @@ impl L4ChecksumState {
     pub fn updated_checksum(self, field: u16, pseudo: ChecksumDelta, body: ChecksumDelta) -> u16 {
         match self {
             L4ChecksumState::Complete => pseudo.combine(body).apply(field),
-            L4ChecksumState::Partial => pseudo.apply_to_partial(field),
+            L4ChecksumState::Partial => pseudo.apply_to_partial_checksum(field),
         }
     }
 
@@ -199,7 +199,7 @@ impl L4ChecksumState {
         match self {
             L4ChecksumState::Complete if field == 0 => 0,
             L4ChecksumState::Complete => udp_wire_checksum(pseudo.combine(body).apply(field)),
-            L4ChecksumState::Partial => pseudo.apply_to_partial(field),
+            L4ChecksumState::Partial => pseudo.apply_to_partial_checksum(field),
         }
     }
 }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     /// Reference implementation that sums one 16-bit word at a time.
-    fn reference_sum(data: &[u8]) -> u16 {
+    fn naive_ones_complement_sum(data: &[u8]) -> u16 {
         let mut sum = 0u32;
         for pair in data.chunks(2) {
             sum += u32::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
@@ -276,7 +276,7 @@ mod tests {
     proptest! {
         #[test]
         fn ones_complement_sum_matches_the_reference_implementation(data in proptest::collection::vec(any::<u8>(), 0..300)) {
-            prop_assert_eq!(OnesComplementSum::ZERO.add_bytes(&data).fold(), reference_sum(&data));
+            prop_assert_eq!(OnesComplementSum::ZERO.add_bytes(&data).fold(), naive_ones_complement_sum(&data));
         }
 
         #[test]

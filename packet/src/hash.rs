@@ -16,7 +16,7 @@ use std::net::IpAddr;
 /// One odd multiplier for each pair of 32-bit words in the hash key. The values are the fractional
 /// parts of the square roots of the primes from 3 to 17 (FIPS 180-4 §5.3.5). If they were multiples
 /// of one constant, different parts of the key could cancel each other out.
-const WORD_PAIR_MULTIPLIERS: [u64; 6] = [
+const FLOW_HASH_MULTIPLIERS: [u64; 6] = [
     0xbb67_ae85_84ca_a73b,
     0x3c6e_f372_fe94_f82b,
     0xa54f_f53a_5f1d_36f1,
@@ -25,9 +25,9 @@ const WORD_PAIR_MULTIPLIERS: [u64; 6] = [
     0x1f83_d9ab_fb41_bd6b,
 ];
 /// Maximum key length in 32-bit words.
-pub const MAX_KEY_WORDS: usize = 2 * WORD_PAIR_MULTIPLIERS.len();
+pub const MAX_KEY_WORDS: usize = 2 * FLOW_HASH_MULTIPLIERS.len();
 /// The multipliers of MurmurHash3's 64-bit finalizer (Austin Appleby, public domain).
-const FINALIZER_MULTIPLIERS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53];
+const MURMUR3_FINALIZER_MULTIPLIERS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53];
 
 /// The backend ID is multiplied by this constant, and the product is added to a flow's SNAT hash.
 /// That hash selects the SNAT address and port. The constant is 2^32 divided by the golden ratio.
@@ -79,12 +79,12 @@ pub fn scale_to_range(hash: u32, size: u32) -> u32 {
 #[inline]
 pub fn hash_words(key: &[u32], seed: u32) -> u32 {
     let start = (key.len() as u64) << 32 | u64::from(seed);
-    let sum = key.chunks(2).zip(WORD_PAIR_MULTIPLIERS).fold(start, |sum, (pair, place)| {
+    let sum = key.chunks(2).zip(FLOW_HASH_MULTIPLIERS).fold(start, |sum, (pair, place)| {
         let pair = pair.iter().fold(0, |pair, word| pair << 32 | u64::from(*word));
         sum.wrapping_add(pair.wrapping_mul(place))
     });
-    let mixed = (sum ^ sum >> 32).wrapping_mul(FINALIZER_MULTIPLIERS[0]);
-    ((mixed ^ mixed >> 32).wrapping_mul(FINALIZER_MULTIPLIERS[1]) >> 32) as u32
+    let mixed = (sum ^ sum >> 32).wrapping_mul(MURMUR3_FINALIZER_MULTIPLIERS[0]);
+    ((mixed ^ mixed >> 32).wrapping_mul(MURMUR3_FINALIZER_MULTIPLIERS[1]) >> 32) as u32
 }
 
 fn address_words(address: IpAddr) -> [u32; 4] {

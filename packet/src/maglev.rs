@@ -86,7 +86,7 @@ impl Maglev {
                 while slots[state.next_slot as usize] != EMPTY_SLOT {
                     state.advance(size);
                 }
-                slots[state.next_slot as usize] = state.member_index;
+                slots[state.next_slot as usize] = state.backend_list_index;
                 state.advance(size);
                 free -= 1;
                 if free == 0 {
@@ -152,7 +152,7 @@ impl std::fmt::Debug for Maglev {
 
 /// The state of one backend with a non-zero weight while the Maglev table is being filled.
 struct BackendFillState {
-    member_index: u16,
+    backend_list_index: u16,
     weight: u32,
     /// The backend's credit for claiming Maglev slots. Each round adds the backend's `weight` to
     /// the credit. Claiming a slot costs as much as the highest backend weight.
@@ -188,7 +188,7 @@ fn initial_backend_fill_states(size: u32, seed: u32, members: &[WeightedBackend]
             (
                 member.id,
                 BackendFillState {
-                    member_index: index,
+                    backend_list_index: index,
                     weight: member.weight.min(MAX_WEIGHT),
                     slot_claim_credit: 0,
                     next_slot: next,

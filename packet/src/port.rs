@@ -51,7 +51,7 @@ impl Port {
     }
 
     /// Returns the service interface and the first `networks` inside interfaces.
-    pub fn ports_for_inside_network_count(networks: usize) -> &'static [Port] {
+    pub fn service_and_inside_ports(networks: usize) -> &'static [Port] {
         &Port::ALL[..=networks.min(Port::MAX_INSIDE_NETWORKS)]
     }
 }

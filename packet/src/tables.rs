@@ -52,7 +52,7 @@ pub struct ForwardingTables {
     /// Backends of `nat-transparent` port-range services. This is checked after
     /// `service_by_backend`.
     backend_port_ranges: FastMap<(IpAddr, Protocol), PortRanges<(u16, u16)>>,
-    transparent_backends: FastMap<IpAddr, ()>,
+    transparent_nat_backend_addresses: FastMap<IpAddr, ()>,
     owned_addresses: FastMap<IpAddr, AddressRoles>,
 }
 
@@ -416,7 +416,7 @@ impl ForwardingTables {
 
     /// Returns whether any `nat-transparent` service has a backend at `address`.
     pub fn is_transparent_backend(&self, address: IpAddr) -> bool {
-        self.transparent_backends.contains_key(&address)
+        self.transparent_nat_backend_addresses.contains_key(&address)
     }
 
     /// Returns the group and roles of `address`, if it belongs to a VIP group.
@@ -554,9 +554,11 @@ impl ForwardingTables {
         let usable = self.check_backends(&mut plan, &name)?;
         self.register_backend_reply_addresses(&plan, &name, index)?;
 
-        let current = maglev_members(&plan.backends, plan.maglev_keyed_by_address.0, |b| b.weight);
-        let base =
-            maglev_members(&plan.backends, plan.maglev_keyed_by_address.1, |b| b.previous_maglev_weight);
+        let current =
+            weighted_backends_for_maglev(&plan.backends, plan.maglev_keyed_by_address.0, |b| b.weight);
+        let base = weighted_backends_for_maglev(&plan.backends, plan.maglev_keyed_by_address.1, |b| {
+            b.previous_maglev_weight
+        });
         let before = old.get(&plan.id);
         let known: Vec<&Arc<MaglevTableWithBackends>> = before
             .iter()
@@ -704,7 +706,7 @@ impl ForwardingTables {
             return Ok(());
         }
         for (number, backend) in (0..).zip(&plan.backends).filter(|(_, b)| !b.is_removed_from_config) {
-            self.transparent_backends.insert(backend.address, ());
+            self.transparent_nat_backend_addresses.insert(backend.address, ());
             if backend.port == 0 {
                 continue;
             }
@@ -792,7 +794,7 @@ impl ForwardingTables {
             }
         }
         for (key @ (address, port, protocol), backend) in gone {
-            self.transparent_backends.insert(address, ());
+            self.transparent_nat_backend_addresses.insert(address, ());
             if port != 0 && self.find_transparent_nat_backend(address, port, protocol).is_none() {
                 self.service_by_backend.insert(key, backend);
             }
@@ -857,7 +859,7 @@ pub(crate) fn is_in_network(own: IpAddr, len: u8, address: IpAddr) -> bool {
 /// With `by_address`, member IDs are derived from backend addresses, so they are the same in every
 /// service. Backends that share an address are numbered by port. Only backends with a non-zero
 /// weight are numbered, so removing the others does not change the table.
-fn maglev_members(
+fn weighted_backends_for_maglev(
     backends: &[BackendPlan],
     by_address: bool,
     weight: fn(&BackendPlan) -> u32,

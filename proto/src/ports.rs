@@ -19,7 +19,7 @@ pub struct Ports {
 /// The reason why a text is not a valid port or port range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}; {action}")]
-pub struct PortsError {
+pub struct PortParseError {
     /// A description of the error.
     pub reason: String,
     /// The suggested fix.
@@ -62,10 +62,10 @@ impl fmt::Display for Ports {
 }
 
 impl FromStr for Ports {
-    type Err = PortsError;
+    type Err = PortParseError;
 
-    fn from_str(text: &str) -> Result<Ports, PortsError> {
-        let wrong = |reason: &str| PortsError {
+    fn from_str(text: &str) -> Result<Ports, PortParseError> {
+        let wrong = |reason: &str| PortParseError {
             reason: reason.to_owned(),
             action: "write a port from 1 to 65535, a range such as \"10000-20000\", or \"all\"".to_owned(),
         };
@@ -121,10 +121,10 @@ impl fmt::Display for LocalPort {
 }
 
 impl FromStr for LocalPort {
-    type Err = PortsError;
+    type Err = PortParseError;
 
-    fn from_str(text: &str) -> Result<LocalPort, PortsError> {
-        let invalid = |reason: &str| PortsError {
+    fn from_str(text: &str) -> Result<LocalPort, PortParseError> {
+        let invalid = |reason: &str| PortParseError {
             reason: reason.to_owned(),
             action: "write a protocol and a port, such as \"tcp/80\", \"udp/53\" or \"tcp/8000-8100\""
                 .to_owned(),
@@ -138,9 +138,9 @@ impl FromStr for LocalPort {
 }
 
 impl TryFrom<String> for LocalPort {
-    type Error = PortsError;
+    type Error = PortParseError;
 
-    fn try_from(text: String) -> Result<LocalPort, PortsError> {
+    fn try_from(text: String) -> Result<LocalPort, PortParseError> {
         text.parse()
     }
 }

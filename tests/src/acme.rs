@@ -51,9 +51,9 @@ pub enum AcmeBehaviour {
 
 /// The ACME server. It runs until the test process exits.
 #[derive(Clone)]
-pub struct AcmeServer(Arc<AcmeServerInner>);
+pub struct AcmeServer(Arc<AcmeServerSharedState>);
 
-struct AcmeServerInner {
+struct AcmeServerSharedState {
     host: Host,
     /// Base URL of the server.
     url: String,
@@ -127,8 +127,13 @@ impl AcmeServer {
             Mutex::new(ServerState { certificate_lifetime: lifetime, ..ServerState::default() });
         let (host, url) = (host.clone(), format!("https://{at}"));
         let listener = host.run_in_namespace(|| TcpListener::bind(at)).unwrap();
-        let server =
-            AcmeServer(Arc::new(AcmeServerInner { host, url, ca: authority, tls, state: locked_state }));
+        let server = AcmeServer(Arc::new(AcmeServerSharedState {
+            host,
+            url,
+            ca: authority,
+            tls,
+            state: locked_state,
+        }));
         let serving = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {

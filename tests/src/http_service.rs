@@ -21,7 +21,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
 use crate::pki::CertificateAuthority;
-use crate::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
+use crate::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
 
 /// The file name of the CA certificate in the lab's directory. [`start_cluster`] issues its
 /// certificates from this CA.
@@ -56,12 +56,12 @@ pub fn start_cluster(
     prepare: impl FnOnce(&mut TestBed),
     document: impl Fn(&Lab) -> ClusterConfigBuilder,
 ) -> (TestBed, CertificateAuthority) {
-    start_cluster_with_machine_usage(MachineUsage::Shared, hosts, prepare, document)
+    start_cluster_with_machine_usage(TestCpuDemand::Shared, hosts, prepare, document)
 }
 
 /// Like [`start_cluster`], but `machine` determines whether other tests may run at the same time.
 pub fn start_cluster_with_machine_usage(
-    machine: MachineUsage,
+    machine: TestCpuDemand,
     hosts: &[&str],
     prepare: impl FnOnce(&mut TestBed),
     document: impl Fn(&Lab) -> ClusterConfigBuilder,
@@ -94,7 +94,7 @@ pub fn start_cluster_with_machine_usage(
     let active_backup: Vec<&str> = active_backup.map(|service| service.name.as_str()).collect();
     wait_for_enabled_backends(&bed, &active_backup);
     let proxied = services.iter().find(|service| matches!(service.mode, "http" | "tcp")).unwrap();
-    wait_for_owner_proxy(&bed, &proxied.name, proxied.address.ip());
+    wait_until_owner_proxies_locally(&bed, &proxied.name, proxied.address.ip());
     (bed, authority)
 }
 
@@ -146,7 +146,7 @@ pub fn control_socket(bed: &TestBed, node: &str) -> Result<PathBuf, String> {
 /// Waits until the VIP owner sends new connections for `service` to its own HAProxy. `at` is the
 /// VIP. Until then, the owner either rejects new connections or sends them to the HAProxy that
 /// started first.
-pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
+pub fn wait_until_owner_proxies_locally(bed: &TestBed, service: &str, at: IpAddr) {
     let client = if at.is_ipv4() {
         bed.client().ipv4_address(SERVICE_SEGMENT)
     } else {

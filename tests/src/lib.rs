@@ -40,12 +40,12 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, Topology, addr};
 use komainu_lab::traffic::http::{RequestCounts, send_requests};
 use komainu_lab::traffic::server::Server;
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::vip_monitor::{VipClaimLog, VipMonitor};
 use komainu_lab::{Host, Lab};
 use komainu_packet::lane::DataPathKind;
 
-pub use self::test_scheduler::{MachineUsage, TestRunPermit};
+pub use self::test_scheduler::{TestCpuDemand, TestRunPermit};
 
 /// Interval between the ARP and neighbour discovery probes that the VIP monitor sends for each VIP.
 pub const VIP_PROBE_INTERVAL: Duration = Duration::from_millis(4);
@@ -53,14 +53,15 @@ pub const VIP_PROBE_INTERVAL: Duration = Duration::from_millis(4);
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A `[timing]` table with 1.5 s leases and a minimum election timeout of 2.5 s. These long values
 /// let a test observe that a node waits for the lease and for the election timeout.
-pub const LONG_LEASE_TIMING: &str = "[timing]\nbeat_ms = 20\nlease_ms = 1500\nelection_ms = [2500, 3000]\n";
+pub const LONG_LEASE_AND_ELECTION_TOML: &str =
+    "[timing]\nbeat_ms = 20\nlease_ms = 1500\nelection_ms = [2500, 3000]\n";
 /// A `[timing]` table with three times the default values, so that an owner does not lose its lease
 /// when another test briefly occupies the CPUs.
 pub const RELAXED_TIMING_TOML: &str = "[timing]\nbeat_ms = 60\nlease_ms = 240\nelection_ms = [360, 540]\n";
 /// `lease_ms` of [`RELAXED_TIMING_TOML`].
 pub const RELAXED_LEASE_DURATION: Duration = Duration::from_millis(240);
 /// Text that a node logs when it is notified that a peer's daemon has died (a death notice).
-pub const DEATH_NOTICE_LOG: &str = "the komainu process of another node has exited";
+pub const PEER_EXITED_LOG_MESSAGE: &str = "the komainu process of another node has exited";
 /// Name of the VIP group of [`standard_web_cluster_config`].
 pub const GROUP_NAME: &str = "web";
 /// If this environment variable is set, the service network is captured to a pcap file in each
@@ -126,7 +127,7 @@ pub struct TestBed {
 impl TestBed {
     /// Creates the network namespaces, the backends and the node configuration files, but starts no
     /// node. If other tests may run at the same time, the nodes use [`RELAXED_TIMING_TOML`].
-    pub fn new_stopped(machine: MachineUsage, topology: impl Into<Topology>) -> TestBed {
+    pub fn new_stopped(machine: TestCpuDemand, topology: impl Into<Topology>) -> TestBed {
         let run_permit = TestRunPermit::acquire(machine);
         komainu_lab::clean_up_on_signals();
         let lab = Lab::build(&topology.into()).unwrap();
@@ -142,7 +143,7 @@ impl TestBed {
             configured_data_path().as_deref(),
         )
         .unwrap();
-        if machine != MachineUsage::Exclusive {
+        if machine != TestCpuDemand::Exclusive {
             cluster
                 .node_names()
                 .iter()
@@ -160,7 +161,7 @@ impl TestBed {
     /// Creates a test bed, starts the nodes, applies `document`, and waits until the group has an
     /// owner and every backend is up.
     pub fn start(
-        machine: MachineUsage,
+        machine: TestCpuDemand,
         topology: impl Into<Topology>,
         document: impl FnOnce(&Lab) -> ClusterConfigBuilder,
     ) -> TestBed {
@@ -182,7 +183,7 @@ impl TestBed {
     }
 
     /// Starts the default test bed: [`standard_web_cluster_config`] on the standard topology.
-    pub fn start_web_cluster(machine: MachineUsage) -> TestBed {
+    pub fn start_web_cluster(machine: TestCpuDemand) -> TestBed {
         TestBed::start(machine, StandardTopology::default(), standard_web_cluster_config)
     }
 
@@ -234,7 +235,8 @@ impl TestBed {
     /// Starts sending one datagram per millisecond to the echo service, and waits until replies
     /// arrive.
     pub fn start_udp_stream(&self) -> UdpStream {
-        let stream = UdpStream::start(self.client(), udp_echo_address(0), StreamSpec::default()).unwrap();
+        let stream =
+            UdpStream::start(self.client(), udp_echo_address(0), UdpStreamSettings::default()).unwrap();
         assert!(
             stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
             "the UDP stream received no replies: {:?}",

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use komainu_packet::checksum::{OnesComplementSum, checksum};
 use komainu_packet::engine::{
-    Engine, EngineConfig, FrameMut, OffloadedTraffic, Port, PortConfig, Verdict, compile_plan,
+    Engine, EngineConfig, FrameMut, OffloadedTraffic, Port, PortConfig, Verdict, compile_forwarding_tables,
 };
 use komainu_packet::lane::FlowFilter;
 use komainu_packet::lane::kernel::abi::{self, Bench, Hop, LeaseCell};
 use komainu_packet::lane::kernel::flow_table::EbpfFlowTableWriter;
 use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
-use komainu_packet::lane::kernel::flow_table::GrowthStatus;
+use komainu_packet::lane::kernel::flow_table::FlowTableGrowthStatus;
 use komainu_packet::lane::kernel::maps::BpfMaps;
 use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
 use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
@@ -65,7 +65,7 @@ pub struct TestDataPath {
 
 /// The flags of a TCP segment. For a UDP service they are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SegmentFlags {
+pub enum TcpSegmentFlags {
     /// Opens a connection.
     Syn = 0x02,
     /// Replies to a SYN.
@@ -197,7 +197,7 @@ impl TestDataPath {
             self.snat_address_count,
             backends,
         );
-        let tables = compile_plan(plan, Some(self.engine.forwarding_tables())).unwrap();
+        let tables = compile_forwarding_tables(plan, Some(self.engine.forwarding_tables())).unwrap();
         self.engine.swap_forwarding_tables(Arc::new(tables), BootTime::now());
         if let Some((_, plan_writer, _)) = &mut self.ebpf_program {
             let installed =
@@ -217,7 +217,7 @@ impl TestDataPath {
     }
 
     /// Runs the user-space engine's timers as if `time` had passed.
-    pub fn run_timers_after(&mut self, time: Duration) {
+    pub fn advance_time_and_run_timers(&mut self, time: Duration) {
         let now = BootTime::now().plus(time);
         self.apply_flow_events();
         while self.engine.next_deadline().is_some_and(|due| due <= now) {
@@ -246,7 +246,7 @@ impl TestDataPath {
 
     /// Returns the sum of all backends' new flow counters.
     pub fn new_flow_count(&self) -> u64 {
-        let counters = self.engine.counters_with_offloaded(BootTime::now(), |number| {
+        let counters = self.engine.counters_including_ebpf_traffic(BootTime::now(), |number| {
             let traffic = self.ebpf_program.as_ref()?.0.maps().backend_traffic(number);
             Some(OffloadedTraffic { new_flows: traffic.new_flows, ..OffloadedTraffic::default() })
         });
@@ -280,7 +280,7 @@ impl TestDataPath {
         mut meanwhile: impl FnMut(&BpfMaps),
     ) -> Vec<abi::FlowEvent> {
         let segment =
-            self.build_frame(client_endpoint(0), (VIP, SERVICE_PORT), ROUTER_MAC, SegmentFlags::Syn);
+            self.build_frame(client_endpoint(0), (VIP, SERVICE_PORT), ROUTER_MAC, TcpSegmentFlags::Syn);
         let mut frame = [0; 96];
         frame[..segment.len()].copy_from_slice(&segment);
         // Clear the IP header checksum, because the harness computes it over the header as it is.
@@ -318,7 +318,7 @@ impl TestDataPath {
     }
 
     /// Performs one step of growing the eBPF flow table.
-    pub fn step_flow_table_growth(&mut self) -> GrowthStatus {
+    pub fn step_flow_table_growth(&mut self) -> FlowTableGrowthStatus {
         let (kernel, ..) = self.ebpf_program.as_ref().expect("this operation needs an eBPF program");
         kernel.maps().grow_flow_table()
     }
@@ -362,7 +362,7 @@ impl TestDataPath {
         from: (Ipv4Addr, u16),
         to: (Ipv4Addr, u16),
         from_mac: Mac,
-        flags: SegmentFlags,
+        flags: TcpSegmentFlags,
     ) -> [u8; FRAME_LENGTH] {
         match self.protocol {
             Protocol::Tcp => build_tcp_frame(from, to, from_mac, flags),
@@ -372,7 +372,7 @@ impl TestDataPath {
 
     /// Sends a client's segment to the service. Returns the number of the selected backend and the
     /// segment as forwarded.
-    pub fn send_client_segment(&mut self, flow: u32, flags: SegmentFlags) -> Option<(u8, Vec<u8>)> {
+    pub fn send_client_segment(&mut self, flow: u32, flags: TcpSegmentFlags) -> Option<(u8, Vec<u8>)> {
         let sent = self.process_frame(&self.build_frame(
             client_endpoint(flow),
             (VIP, SERVICE_PORT),
@@ -385,12 +385,12 @@ impl TestDataPath {
 
     /// Sends a flow's next segment and returns the number of the backend that receives it.
     pub fn send_next_segment(&mut self, flow: u32) -> Option<u8> {
-        self.send_client_segment(flow, SegmentFlags::Ack).map(|(backend, _)| backend)
+        self.send_client_segment(flow, TcpSegmentFlags::Ack).map(|(backend, _)| backend)
     }
 
     /// Sends the backend's reply, with `flags`, to a forwarded client segment. Returns the reply as
     /// the client receives it, or `None` if it is not forwarded.
-    pub fn send_backend_reply(&mut self, segment_there: &[u8], flags: SegmentFlags) -> Option<Vec<u8>> {
+    pub fn send_backend_reply(&mut self, segment_there: &[u8], flags: TcpSegmentFlags) -> Option<Vec<u8>> {
         let s = segment_there;
         let at = |i: usize| Ipv4Addr::new(s[i], s[i + 1], s[i + 2], s[i + 3]);
         let port = |i: usize| u16::from_be_bytes([s[i], s[i + 1]]);
@@ -404,11 +404,11 @@ impl TestDataPath {
     /// Performs a three-way handshake and returns the number of the selected backend.
     pub fn connect(&mut self, flow: u32) -> u8 {
         let (backend, syn) = self
-            .send_client_segment(flow, SegmentFlags::Syn)
+            .send_client_segment(flow, TcpSegmentFlags::Syn)
             .unwrap_or_else(|| panic!("the SYN of flow {flow} was not forwarded"));
         // In `dsr` the reply bypasses the balancer.
         if self.forwarding_mode != Mode::Dsr {
-            let answer = self.send_backend_reply(&syn, SegmentFlags::SynAck);
+            let answer = self.send_backend_reply(&syn, TcpSegmentFlags::SynAck);
             let answer = answer.unwrap_or_else(|| panic!("the SYN-ACK of flow {flow} was not forwarded"));
             assert_eq!(answer[30..34], client_endpoint(flow).0.octets());
         }
@@ -518,11 +518,11 @@ fn build_tcp_frame(
     from: (Ipv4Addr, u16),
     to: (Ipv4Addr, u16),
     from_mac: Mac,
-    flags: SegmentFlags,
+    flags: TcpSegmentFlags,
 ) -> [u8; FRAME_LENGTH] {
     let mut s = build_headers(from, to, from_mac, 6);
     s[41] = 1;
-    s[45] = u8::from(flags != SegmentFlags::Syn);
+    s[45] = u8::from(flags != TcpSegmentFlags::Syn);
     s[46..48].copy_from_slice(&[5 << 4, flags as u8]);
     s[48..50].copy_from_slice(&[0xff, 0xff]);
     let length = (FRAME_LENGTH - 34) as u32;

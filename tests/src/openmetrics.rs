@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Sample values, keyed by the series as it appears in the text: `name{label="value"}`.
-pub type SeriesValues = BTreeMap<String, f64>;
+pub type MetricValuesBySeries = BTreeMap<String, f64>;
 
 #[derive(Default)]
 struct MetricFamily {
@@ -22,9 +22,9 @@ struct MetricFamily {
 ///
 /// # Errors
 /// Returns the first invalid line and the rule that it breaks.
-pub fn parse_metrics(page: &str) -> Result<SeriesValues, String> {
+pub fn parse_metrics(page: &str) -> Result<MetricValuesBySeries, String> {
     let body = page.strip_suffix("# EOF\n").ok_or("the page does not end with \"# EOF\"")?;
-    let mut series = SeriesValues::new();
+    let mut series = MetricValuesBySeries::new();
     let mut seen = BTreeSet::new();
     let mut family = MetricFamily::default();
     for line in body.split_terminator('\n') {

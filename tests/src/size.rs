@@ -23,7 +23,7 @@ use nix::sys::resource::{UsageWho, getrusage};
 use serde::Serialize;
 use socket2::SockRef;
 
-use crate::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip};
+use crate::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
 
 /// Number of backends per service.
 const BACKENDS_PER_SERVICE: u32 = 10;
@@ -37,7 +37,7 @@ const LISTEN_BACKLOG: i32 = 65_535;
 /// First port of the new services.
 const FIRST_SERVICE_PORT: u16 = 10_000;
 /// Name and port of a service with three backends and the default health check.
-const DEFAULT_HEALTH_CHECK_SERVICE: &str = "usual";
+const SERVICE_WITH_DEFAULT_HEALTH_CHECK: &str = "usual";
 const DEFAULT_CHECK_PORT: u16 = 8081;
 /// Timeout for steps that should take seconds.
 const TEST_STEP_TIMEOUT: Duration = Duration::from_secs(240);
@@ -96,7 +96,7 @@ impl ScaleTest {
     /// Fails if the cluster does not form or rejects the configuration.
     pub fn run(&self) -> Result<ScaleResults> {
         let mut bed =
-            TestBed::start(MachineUsage::Exclusive, StandardTopology::default(), initial_scale_test_config);
+            TestBed::start(TestCpuDemand::Exclusive, StandardTopology::default(), initial_scale_test_config);
         let listener_guard = WildcardListener::start(bed.host("be1"), &bed.cluster.lab)?;
         for balancer in ["lb1", "lb2"] {
             let to = (BACKEND_NETWORK.into(), NETWORK_PREFIX_LEN);
@@ -178,7 +178,7 @@ impl ScaleTest {
 fn initial_scale_test_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut usual = standard::standard_service(
         lab,
-        DEFAULT_HEALTH_CHECK_SERVICE,
+        SERVICE_WITH_DEFAULT_HEALTH_CHECK,
         vip(0),
         DEFAULT_CHECK_PORT,
         "tcp",

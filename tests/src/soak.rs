@@ -15,12 +15,12 @@ use komainu_lab::Process;
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::traffic::churn::ChurnClient;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use serde::Serialize;
 
 use crate::GROUP_NAME;
 use crate::chaos::ProductUnderTest;
-use crate::chaos::komainu::{ClusterSetup, KomainuCluster};
+use crate::chaos::komainu::{KomainuCluster, TestClusterOptions};
 
 /// Duration of one measurement interval of the soak test.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ const FILE_DESCRIPTOR_SLACK: u64 = 16;
 #[derive(Clone, Debug)]
 pub struct SoakTest {
     /// The cluster's configuration.
-    pub cluster_setup: ClusterSetup,
+    pub cluster_setup: TestClusterOptions,
     /// Number of [`MEASUREMENT_INTERVAL`]s.
     pub measurement_interval_count: u32,
     /// Number of background processes that each keep a CPU busy at normal priority.
@@ -145,7 +145,7 @@ impl SoakTest {
         let hogs = self.start_cpu_hogs(&cluster)?;
         for number in 0..self.measurement_interval_count {
             let begun = Instant::now();
-            let stream = UdpStream::start(&client, target, StreamSpec::default())?;
+            let stream = UdpStream::start(&client, target, UdpStreamSettings::default())?;
             let churn = ChurnClient::start(&client, target, NEW_CONNECTION_INTERVAL, NEW_CONNECTION_TIMEOUT)?;
             thread::sleep(OPERATOR_CHANGE_DELAY);
             let at = Instant::now();

@@ -13,7 +13,7 @@ const TEST_CONCURRENCY_ENV_VAR: &str = "KOMAINU_TEST_PLACES";
 
 /// How much of the machine a test needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MachineUsage {
+pub enum TestCpuDemand {
     /// Half a concurrency slot, for a test that spends most of its time waiting.
     MostlyIdle,
     /// One concurrency slot, for an ordinary test.
@@ -46,11 +46,11 @@ static SCHEDULER_CONDVAR: Condvar = Condvar::new();
 
 /// A permit to run a test. Dropping it frees the test's concurrency slot.
 #[derive(Debug)]
-pub struct TestRunPermit(MachineUsage);
+pub struct TestRunPermit(TestCpuDemand);
 
 impl TestRunPermit {
     /// Waits until a test may run.
-    pub fn acquire(machine: MachineUsage) -> TestRunPermit {
+    pub fn acquire(machine: TestCpuDemand) -> TestRunPermit {
         let slot_count = test_concurrency_limit();
         let mut tests = lock_scheduler();
         tests.enqueue_test(machine, slot_count);
@@ -69,37 +69,37 @@ impl Drop for TestRunPermit {
     }
 }
 
-impl MachineUsage {
+impl TestCpuDemand {
     fn concurrency_units_needed(self) -> usize {
         match self {
-            MachineUsage::MostlyIdle => 1,
-            MachineUsage::Shared => 2,
-            MachineUsage::Exclusive => 0,
+            TestCpuDemand::MostlyIdle => 1,
+            TestCpuDemand::Shared => 2,
+            TestCpuDemand::Exclusive => 0,
         }
     }
 }
 
 impl TestScheduler {
-    fn enqueue_test(&mut self, machine: MachineUsage, slot_count: usize) {
-        if machine == MachineUsage::Exclusive {
+    fn enqueue_test(&mut self, machine: TestCpuDemand, slot_count: usize) {
+        if machine == TestCpuDemand::Exclusive {
             self.waiting_exclusive_tests += 1;
             // Switch to running the tests that need the whole machine if a concurrency slot is free
             // and no ordinary test is waiting. In that situation, only such exclusive tests remain
             // queued.
             self.in_exclusive_test_phase |=
-                self.has_capacity(MachineUsage::Shared, slot_count) && self.waiting_shared_tests == 0;
+                self.has_capacity(TestCpuDemand::Shared, slot_count) && self.waiting_shared_tests == 0;
         } else {
             self.waiting_shared_tests += 1;
         }
     }
 
-    fn has_capacity(&self, machine: MachineUsage, slot_count: usize) -> bool {
+    fn has_capacity(&self, machine: TestCpuDemand, slot_count: usize) -> bool {
         self.used_concurrency_units + machine.concurrency_units_needed() <= 2 * slot_count
     }
 
-    fn can_start_test(&self, machine: MachineUsage, slot_count: usize) -> bool {
+    fn can_start_test(&self, machine: TestCpuDemand, slot_count: usize) -> bool {
         match machine {
-            MachineUsage::Exclusive => !self.exclusive_test_running && self.used_concurrency_units == 0,
+            TestCpuDemand::Exclusive => !self.exclusive_test_running && self.used_concurrency_units == 0,
             _ => {
                 !self.exclusive_test_running
                     && !self.in_exclusive_test_phase
@@ -108,8 +108,8 @@ impl TestScheduler {
         }
     }
 
-    fn start_test(&mut self, machine: MachineUsage) {
-        if machine == MachineUsage::Exclusive {
+    fn start_test(&mut self, machine: TestCpuDemand) {
+        if machine == TestCpuDemand::Exclusive {
             self.waiting_exclusive_tests -= 1;
             self.exclusive_test_running = true;
         } else {
@@ -118,8 +118,8 @@ impl TestScheduler {
         }
     }
 
-    fn finish_test(&mut self, machine: MachineUsage) {
-        if machine == MachineUsage::Exclusive {
+    fn finish_test(&mut self, machine: TestCpuDemand) {
+        if machine == TestCpuDemand::Exclusive {
             self.exclusive_test_running = false;
             self.in_exclusive_test_phase = self.waiting_exclusive_tests > 0;
         } else {
@@ -140,13 +140,13 @@ fn test_concurrency_limit() -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::MachineUsage::{Exclusive, MostlyIdle, Shared};
+    use super::TestCpuDemand::{Exclusive, MostlyIdle, Shared};
     use super::*;
 
     const TEST_SLOTS: usize = 2;
 
     /// Queues a test and returns whether it starts immediately.
-    fn enqueue_and_try_start(tests: &mut TestScheduler, machine: MachineUsage) -> bool {
+    fn enqueue_and_try_start(tests: &mut TestScheduler, machine: TestCpuDemand) -> bool {
         tests.enqueue_test(machine, TEST_SLOTS);
         let admitted = tests.can_start_test(machine, TEST_SLOTS);
         if admitted {

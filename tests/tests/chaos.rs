@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 use komainu_lab::cluster::find_binary_under_test;
-use komainu_tests::chaos::komainu::{ClusterSetup, KomainuCluster};
+use komainu_tests::chaos::komainu::{KomainuCluster, TestClusterOptions};
 use komainu_tests::chaos::{ChaosCase, ClusterType, LongLivedClients, ProductUnderTest};
 
 /// Number of long-lived connections per forwarding mode.
@@ -15,7 +15,7 @@ const CONNECTIONS_PER_MODE: usize = 60;
 /// case allows, or if a connection breaks.
 fn run_fault_cases(shape: ClusterType, lane: &str, cases: &[ChaosCase]) {
     komainu_lab::clean_up_on_signals();
-    let setup = ClusterSetup {
+    let setup = TestClusterOptions {
         binary: find_binary_under_test().unwrap(),
         cluster_type: shape,
         data_path: lane.to_owned(),

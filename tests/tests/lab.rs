@@ -14,7 +14,7 @@ use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::traffic::http;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, StandardTopology, addr};
 
@@ -172,8 +172,12 @@ fn test_servers_and_clients_count_requests_and_losses() {
         assert_eq!(client.run_in_namespace(|| http::get(at(80), "/healthz", TIMEOUT)).unwrap().status, 503);
 
         let pingers = Pingers::start(client, at(7), 2, Duration::from_millis(5), TIMEOUT).unwrap();
-        let stream =
-            UdpStream::start(client, at(7), StreamSpec { flow_count: 3, ..StreamSpec::default() }).unwrap();
+        let stream = UdpStream::start(
+            client,
+            at(7),
+            UdpStreamSettings { flow_count: 3, ..UdpStreamSettings::default() },
+        )
+        .unwrap();
         assert!(stream.wait_for_replies(50, TIMEOUT) && pingers.wait_for_replies(5, TIMEOUT));
         server.kill();
         // Keep the server down until the stream has lost datagrams.

@@ -47,7 +47,7 @@ const DELIBERATELY_UNKNOWN_CONFIG_KEY: &str = "stop_after_parsing";
 /// Commands that only send a request to a node. The test runs them against a nonexistent socket,
 /// and so also detects missing arguments. All other commands could change the test machine, so they
 /// get a trailing `--help`; this still detects unknown options and invalid values.
-const CLIENT_COMMANDS: [&str; 16] = [
+const CLI_COMMANDS_CONTACTING_DAEMON: [&str; 16] = [
     "alert",
     "apply",
     "backend",
@@ -68,7 +68,7 @@ const CLIENT_COMMANDS: [&str; 16] = [
 
 #[test]
 fn relative_links_and_anchors_resolve() {
-    let mut results = CheckResults::default();
+    let mut results = DocumentationCheckResults::default();
     for page in markdown_pages() {
         for target in link_targets(&page.prose) {
             if !target.contains("://") {
@@ -83,7 +83,7 @@ fn relative_links_and_anchors_resolve() {
 
 #[test]
 fn manual_pages_referenced_from_other_files_exist() {
-    let mut results = CheckResults::default();
+    let mut results = DocumentationCheckResults::default();
     for path in list_files(&repository_root()).into_iter().filter(|path| !is_markdown(path)) {
         // Skip binary files, such as images, which cannot refer to pages of the manual.
         let Ok(text) = fs::read_to_string(&path) else { continue };
@@ -98,7 +98,7 @@ fn manual_pages_referenced_from_other_files_exist() {
 #[test]
 fn toml_examples_in_the_manual_are_valid() {
     let dir = tempfile::tempdir().unwrap();
-    let mut results = CheckResults::default();
+    let mut results = DocumentationCheckResults::default();
     for page in markdown_pages() {
         for example in page.code_blocks("toml") {
             results.record(&page.path, example, check_config_example(dir.path(), example));
@@ -111,7 +111,7 @@ fn toml_examples_in_the_manual_are_valid() {
 fn command_lines_in_shell_examples_parse() {
     let dir = tempfile::tempdir().unwrap();
     let missing_socket = format!("unix:{}", dir.path().join("missing.sock").display());
-    let mut results = CheckResults::default();
+    let mut results = DocumentationCheckResults::default();
     for page in markdown_pages() {
         for script in page.code_blocks("sh") {
             for line in script.replace("\\\n", " ").lines() {
@@ -120,7 +120,7 @@ fn command_lines_in_shell_examples_parse() {
                 let words = shell_words(arguments);
                 let mut args: Vec<&str> = words.iter().map(String::as_str).collect();
                 let runs_forever = args.iter().any(|arg| ["--watch", "--follow"].contains(arg));
-                if CLIENT_COMMANDS.contains(&args[0]) && !runs_forever {
+                if CLI_COMMANDS_CONTACTING_DAEMON.contains(&args[0]) && !runs_forever {
                     args.extend(["--node", &missing_socket]);
                 } else {
                     args.push("--help");
@@ -140,12 +140,12 @@ fn command_lines_in_shell_examples_parse() {
 
 /// Collects failures, so that one run reports all of them.
 #[derive(Default)]
-struct CheckResults {
+struct DocumentationCheckResults {
     checked_count: usize,
     failures: Vec<String>,
 }
 
-impl CheckResults {
+impl DocumentationCheckResults {
     fn record(&mut self, file: &Path, item: &str, result: Result<(), String>) {
         self.checked_count += 1;
         if let Err(reason) = result {

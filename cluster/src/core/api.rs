@@ -1,4 +1,4 @@
-//! The input and output types of [`super::RaftCore`].
+//! The input and output types of [`super::RaftStateMachine`].
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use komainu_proto::domain::NodeId;
 use raft::eraftpb::Message;
 
 use crate::api::NodeIdentity;
-use crate::pair::OrphanedChanges;
+use crate::pair::DiscardedConfigChanges;
 use crate::raft::StoreWrite;
 use crate::state::{Command, CommandOutcome, Rejection};
 use crate::time::Instant;
@@ -26,7 +26,7 @@ pub enum RaftTransport {
     /// An encrypted UDP datagram, which may be lost. Used for votes and Raft heartbeats.
     Datagram,
     /// A gRPC stream, used for Raft log entries and snapshots. If delivery fails, call
-    /// [`super::RaftCore::handle_peer_unreachable`].
+    /// [`super::RaftStateMachine::handle_peer_unreachable`].
     Stream,
     /// The message is sent twice: as a UDP datagram and on the gRPC stream. The datagram usually
     /// arrives first, and the stream delivers the message if the datagram is lost. Short log
@@ -103,7 +103,7 @@ pub enum RequestError {
     InvalidState(String),
 }
 
-/// An action for the Raft thread. Call [`super::RaftCore::poll_output`] until it returns `None`,
+/// An action for the Raft thread. Call [`super::RaftStateMachine::poll_output`] until it returns `None`,
 /// and execute the actions in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
@@ -117,7 +117,7 @@ pub enum Output {
         /// The message, whose `to` and `from` fields are Raft ids.
         message: Message,
     },
-    /// Writes to the store. Call [`super::RaftCore::handle_writes_persisted`] afterwards.
+    /// Writes to the store. Call [`super::RaftStateMachine::handle_writes_persisted`] afterwards.
     Persist(StoreWrite),
     /// Reports the result of a request.
     RequestDone {
@@ -126,16 +126,16 @@ pub enum Output {
         /// The result of the request.
         result: Result<CommandOutcome, RequestError>,
     },
-    /// The replicated state has changed. [`super::RaftCore::applied_state`] returns the new state.
+    /// The replicated state has changed. [`super::RaftStateMachine::applied_state`] returns the new state.
     StateChanged,
     /// Starts or stops probing the service network repeatedly. Pass each result to
-    /// [`super::RaftCore::handle_network_probe_result`].
+    /// [`super::RaftStateMachine::handle_network_probe_result`].
     ProbeServiceNetwork {
         /// `true` starts probing and `false` stops it.
         enabled: bool,
     },
     /// Saves configuration changes to disk, because this node will discard them to rejoin the
-    /// cluster. Call [`super::RaftCore::handle_orphaned_changes_saved`] afterwards. This node holds
+    /// cluster. Call [`super::RaftStateMachine::handle_discarded_config_save_result`] afterwards. This node holds
     /// no leases in the meantime.
-    OrphanedChanges(Box<OrphanedChanges>),
+    DiscardedConfigChanges(Box<DiscardedConfigChanges>),
 }

@@ -42,7 +42,7 @@ impl BootstrapNodeElection {
         let me = replica.raft_id.node();
         let configured = replica.config.peers.len() + 1;
         let majority = configured / 2 + 1;
-        let mut lease_core = replica.lock_lease_core();
+        let mut lease_core = replica.lock_lease_state_machine();
         let configured_peer = |p: &PeerView| replica.config.peers.iter().any(|c| c.id == p.identity.id);
         // Keep waiting for the node that creates the cluster even if it is briefly unreachable.
         // That node may have stalled, and will admit this node when it resumes.
@@ -100,5 +100,5 @@ pub(super) fn create_cluster(replica: &mut Replica) {
     replica.raft = new_raft(replica.raft_id, log, FIRST_SNAPSHOT_INDEX_AND_TERM.0)
         .expect("a Raft log that contains only a snapshot should be valid");
     replica.persist_first_snapshot(snapshot);
-    replica.lock_lease_core().set_cluster_id(replica.cluster_id);
+    replica.lock_lease_state_machine().set_cluster_id(replica.cluster_id);
 }

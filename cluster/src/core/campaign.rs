@@ -11,7 +11,7 @@ use super::election::ElectionTimer;
 use super::replica::Replica;
 use super::standalone::StandaloneTracker;
 use super::votes::VoteTracker;
-use crate::lease::LeaseCore;
+use crate::lease::LeaseStateMachine;
 use crate::lock::lock_or_panic;
 use crate::time::Instant;
 
@@ -31,7 +31,7 @@ impl Campaign {
         &self,
         replica: &Replica,
         solo: &StandaloneTracker,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
     ) -> Option<Instant> {
         if !replica.raft.raft.promotable()
             || must_wait_for_disk(replica, solo)
@@ -39,7 +39,7 @@ impl Campaign {
         {
             return None;
         }
-        if lease_core.winning_node_and_timeline().is_some()
+        if lease_core.winning_node_and_log_history().is_some()
             || lease_core.is_barred_from_voting()
             || solo.must_probe_before_resuming(replica)
         {
@@ -129,7 +129,12 @@ impl Campaign {
     /// request from the leader of `term`. A candidate's leases are not renewed, so the node may
     /// first wait for one more renewal. After four heartbeat intervals, it starts the election
     /// regardless.
-    fn leases_outlast_election(&mut self, replica: &Replica, term: u64, lease_core: &LeaseCore) -> bool {
+    fn leases_outlast_election(
+        &mut self,
+        replica: &Replica,
+        term: u64,
+        lease_core: &LeaseStateMachine,
+    ) -> bool {
         let (now, timing) = (replica.now.monotonic, &replica.config.timing);
         let since = self.vote_tracker.record_leadership_transfer_request(term, now);
         let enough = timing.longest_safe_lease().saturating_sub(timing.heartbeat_interval * 2);
@@ -155,7 +160,7 @@ impl Campaign {
     /// Shortens the election timeout if this node has just learned that the leader's process has
     /// exited.
     pub(super) fn handle_leader_death(&mut self, replica: &Replica) {
-        let lease_core = replica.lock_lease_core();
+        let lease_core = replica.lock_lease_state_machine();
         let at = lease_core.leader_died_at();
         if at.is_some() && at != self.vote_tracker.leader_died_at {
             self.election_timer

@@ -8,7 +8,7 @@ use komainu_proto::domain::{BackendId, GroupId, Health, NodeId, Role, ServiceId}
 
 use super::initial_health::InitialHealthBatcher;
 use crate::api::HealthObservation;
-use crate::lease::LeaseCore;
+use crate::lease::LeaseStateMachine;
 use crate::raft::RaftId;
 use crate::state::{BackendState, HealthUpdate, MAX_HEALTH_UPDATES_PER_COMMAND, ServiceState, State};
 use crate::time::Instant;
@@ -119,7 +119,7 @@ impl HealthStateTracker {
         index: u64,
         now: Instant,
     ) -> Vec<HealthUpdate> {
-        let seen = select_check_results(state, &self.applied_states, seen);
+        let seen = select_health_results_to_replicate(state, &self.applied_states, seen);
         let held = self.initial_health_batcher.backends_with_delayed_health_state(state, &seen, now);
         let waits = |id: &BackendId, health| {
             self.pending_proposals
@@ -164,7 +164,7 @@ fn health_checked_backends(service: &ServiceState) -> impl Iterator<Item = &Back
 /// balancer. The results are copied, because the caller's lock blocks heartbeats.
 pub(super) fn collect_check_results(
     state: &State,
-    lease_core: &LeaseCore,
+    lease_core: &LeaseStateMachine,
     me: RaftId,
 ) -> Vec<(NodeId, Vec<HealthObservation>)> {
     let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer).map(|m| m.node.id);
@@ -186,7 +186,7 @@ pub(super) fn collect_check_results(
 }
 
 /// Selects one result for each backend whose replicated health state should change.
-fn select_check_results<'a>(
+fn select_health_results_to_replicate<'a>(
     state: &State,
     verdicts: &BTreeMap<BackendId, (GroupId, Health)>,
     seen: &'a [(NodeId, Vec<HealthObservation>)],

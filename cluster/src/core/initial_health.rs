@@ -25,7 +25,7 @@ const INITIAL_HEALTH_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 #[derive(Debug, Default)]
 pub(super) struct InitialHealthBatcher {
     batch_start_by_service: BTreeMap<ServiceId, Instant>,
-    service_index: ServiceIndex,
+    service_index: BackendToServiceMap,
 }
 
 impl InitialHealthBatcher {
@@ -47,7 +47,7 @@ impl InitialHealthBatcher {
             concerned.into_iter().map(|place| &state.services[place]).filter(|s| has_no_usable_backend(s))
         {
             let (known, missing): (Vec<BackendId>, Vec<BackendId>) =
-                backends_without_result(service).partition(|id| due.contains_key(id));
+                backends_with_unknown_health(service).partition(|id| due.contains_key(id));
             if known.is_empty() || missing.is_empty() {
                 continue;
             }
@@ -64,12 +64,12 @@ impl InitialHealthBatcher {
 
 /// Maps each backend to the index of its service in the state.
 #[derive(Debug, Default)]
-struct ServiceIndex {
+struct BackendToServiceMap {
     services: Vec<Arc<ServiceState>>,
     index_by_backend: HashMap<BackendId, usize>,
 }
 
-impl ServiceIndex {
+impl BackendToServiceMap {
     fn service_index_of_backend(&self, backend: BackendId) -> Option<usize> {
         self.index_by_backend.get(&backend).copied()
     }
@@ -107,7 +107,7 @@ fn has_no_usable_backend(service: &ServiceState) -> bool {
 }
 
 /// Returns the backends that have no health state yet and would receive flows if they were up.
-fn backends_without_result(service: &ServiceState) -> impl Iterator<Item = BackendId> + '_ {
+fn backends_with_unknown_health(service: &ServiceState) -> impl Iterator<Item = BackendId> + '_ {
     service
         .configured_backends()
         .filter(|b| b.admin == AdminState::Enabled && b.config.weight > 0 && b.health == Health::Unknown)
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn service_index_stays_correct_when_services_change() {
         let mut state = test_cluster_state();
-        let mut places = ServiceIndex::default();
+        let mut places = BackendToServiceMap::default();
         let mut check = |services: &[Arc<ServiceState>]| {
             places.update_backend_map(services);
             let all =

@@ -90,7 +90,7 @@ impl Leadership {
     pub(super) fn mark_active_peers(&mut self, replica: &mut Replica) {
         let now = replica.now.monotonic;
         let within = replica.config.timing.min_election_timeout;
-        let peers: Vec<_> = replica.lock_lease_core().peers().collect();
+        let peers: Vec<_> = replica.lock_lease_state_machine().peers().collect();
         let active: Vec<u64> =
             peers.iter().filter(|p| p.since_last_heartbeat < within).map(|p| p.raft_id.0).collect();
         let applied: Vec<(u64, u64)> = peers.iter().map(|p| (p.raft_id.0, p.applied_index)).collect();

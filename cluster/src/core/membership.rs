@@ -43,7 +43,7 @@ impl Membership {
         {
             return;
         }
-        let present: Vec<PeerView> = replica.lock_lease_core().peers().filter(|p| p.alive).collect();
+        let present: Vec<PeerView> = replica.lock_lease_state_machine().peers().filter(|p| p.alive).collect();
         if let Some(id) = next_member_to_remove(replica, &present) {
             let change = Change::MemberRemove { raft_id: id.0 };
             return propose_conf_change(replica, ConfChangeType::RemoveNode, id, change);
@@ -85,7 +85,8 @@ fn next_member_to_remove(replica: &Replica, present: &[PeerView]) -> Option<Raft
             // not know about them.
             let owns = replica.applied_state.groups.iter().any(|g| g.owner == Some(id.node()));
             return !owns
-                && replica.lock_lease_core().last_grant_expiry_for(id.node()) <= replica.now.monotonic;
+                && replica.lock_lease_state_machine().last_grant_expiry_for(id.node())
+                    <= replica.now.monotonic;
         }
         if id.node() == replica.raft_id.node() {
             // This is the Raft id that this node had before losing its store. This node is the

@@ -2,9 +2,9 @@
 //! disk or randomness of its own.
 //!
 //! The logic is split in two, because heartbeats must never be delayed. The heartbeat thread drives
-//! [`LeaseCore`] (heartbeats, leases, promises). The Raft thread drives [`RaftCore`] (Raft,
-//! ownership decisions, membership). Shared data lives in `LeaseCore` behind a mutex
-//! ([`RaftCore::lease_core`]). `RaftCore` holds that mutex only briefly, and never while it
+//! [`LeaseStateMachine`] (heartbeats, leases, promises). The Raft thread drives [`RaftStateMachine`] (Raft,
+//! ownership decisions, membership). Shared data lives in `LeaseStateMachine` behind a mutex
+//! ([`RaftStateMachine::lease_core`]). `RaftStateMachine` holds that mutex only briefly, and never while it
 //! encodes, applies or waits.
 //!
 //! ```text
@@ -16,9 +16,9 @@
 //! ```
 //!
 //! In each round, the Raft thread calls the `handle_*` methods and `request`, then
-//! [`RaftCore::poll_output`] until it returns `None`, then [`RaftCore::next_deadline`]. After a
-//! wake-up or a deadline it calls [`RaftCore::handle_timeout`]. It should wake the heartbeat thread
-//! after each round that changed anything, because new grants and releases wait in `LeaseCore`
+//! [`RaftStateMachine::poll_output`] until it returns `None`, then [`RaftStateMachine::next_deadline`]. After a
+//! wake-up or a deadline it calls [`RaftStateMachine::handle_timeout`]. It should wake the heartbeat thread
+//! after each round that changed anything, because new grants and releases wait in `LeaseStateMachine`
 //! until that thread runs.
 //!
 //! # Role in the safety argument
@@ -27,7 +27,7 @@
 //! that argument:
 //!
 //! - **Promise rule.** Vote requests and campaigns reach Raft only after this node's promise has
-//!   expired, and every new term is reported to `LeaseCore` (`campaign`).
+//!   expired, and every new term is reported to `LeaseStateMachine` (`campaign`).
 //! - **Membership rule.** The voters change by one node at a time, and at most once per minimum
 //!   election timeout (`membership`).
 //! - **Epoch rule.** A leader may grant only after the first entry of its term is applied
@@ -69,6 +69,6 @@ mod votes;
 
 pub use crate::config::{Config, Peer};
 pub use api::{ClockReading, Output, PendingRequestId, RaftTransport, Request, RequestError};
-pub use pair_status::PairStatus;
-pub use raft_core::RaftCore;
+pub use pair_status::TwoNodeClusterStatus;
+pub use raft_core::RaftStateMachine;
 pub use replica::StartError;

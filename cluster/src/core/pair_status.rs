@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use komainu_proto::domain::NodeId;
 
-use crate::pair::{PairPolicy, ProbeResult};
+use crate::pair::{ProbeResult, TwoNodePartitionPolicy};
 
 /// This node's view of its only peer or, in a larger cluster, of all other nodes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PairStatus {
+pub struct TwoNodeClusterStatus {
     /// The configured policy for a pair without a witness.
-    pub policy: PairPolicy,
+    pub policy: TwoNodePartitionPolicy,
     /// Whether the cluster consists of exactly two balancers. In other clusters, only an operator
     /// can force standalone mode.
-    pub is_pair: bool,
+    pub has_exactly_two_balancers: bool,
     /// The ID of the peer. If there are several peers, this is the one whose heartbeat arrived
     /// last. An `Err` explains why an operator cannot force this node into standalone mode.
     pub peer: Result<NodeId, String>,
@@ -27,14 +27,14 @@ pub struct PairStatus {
     pub last_network_probe: Option<ProbeResult>,
 }
 
-impl PairStatus {
+impl TwoNodeClusterStatus {
     /// Returns the status of a node that is not part of a two-node cluster. `why` is the
     /// explanation for the operator.
-    pub fn unpaired(why: &str) -> PairStatus {
+    pub fn unpaired(why: &str) -> TwoNodeClusterStatus {
         let peer = Err(why.to_owned());
-        PairStatus {
-            policy: PairPolicy::Safety,
-            is_pair: false,
+        TwoNodeClusterStatus {
+            policy: TwoNodePartitionPolicy::Safety,
+            has_exactly_two_balancers: false,
             peer,
             other_nodes: Vec::new(),
             peer_unreachable_duration: None,
@@ -43,12 +43,14 @@ impl PairStatus {
     }
 
     /// Returns whether two statuses are equal apart from their times and durations.
-    pub(crate) fn equals_ignoring_time(&self, other: &PairStatus) -> bool {
-        let found = |s: &PairStatus| s.last_network_probe.map(|s| (s.gateway_responded, s.claimed_address));
+    pub(crate) fn equals_ignoring_time(&self, other: &TwoNodeClusterStatus) -> bool {
+        let found =
+            |s: &TwoNodeClusterStatus| s.last_network_probe.map(|s| (s.gateway_responded, s.claimed_address));
         // With several peers, the peer whose heartbeat arrived last changes all the time, so ignore
         // that field.
-        let peer = |s: &PairStatus| s.peer.clone().map(|peer| s.is_pair.then_some(peer));
-        let kept = |s: &PairStatus| {
+        let peer =
+            |s: &TwoNodeClusterStatus| s.peer.clone().map(|peer| s.has_exactly_two_balancers.then_some(peer));
+        let kept = |s: &TwoNodeClusterStatus| {
             (s.policy, peer(s), s.other_nodes.clone(), s.peer_unreachable_duration.is_some(), found(s))
         };
         kept(self) == kept(other)

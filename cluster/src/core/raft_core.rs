@@ -17,7 +17,7 @@ use super::election::ElectionTimer;
 use super::health_states::{self, HealthStateTracker};
 use super::leadership::Leadership;
 use super::membership::Membership;
-use super::pair_status::PairStatus;
+use super::pair_status::TwoNodeClusterStatus;
 use super::replica::{Replica, StartError, decode_command};
 use super::requests::PendingRequests;
 use super::standalone::{self, StandaloneTracker, StandaloneTransition};
@@ -25,7 +25,7 @@ use super::transfer::LeadershipTransfer;
 use super::votes::VoteTracker;
 use crate::config::Config;
 use crate::director::{OwnershipDecision, OwnershipDirector};
-use crate::lease::{GroupOwnerAssignment, LeaseCore};
+use crate::lease::{GroupOwnerAssignment, LeaseStateMachine};
 use crate::lock::lock_or_panic;
 use crate::pair::ProbeResult;
 use crate::raft::{Log, RaftId, RestoredStore, StoreWrite};
@@ -40,11 +40,11 @@ const SHUTDOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A rejoining node derives its new Raft id from the IDs of its old and new Raft log histories. It
 /// shifts the old ID left by this many bits before combining the two.
-const OLD_TIMELINE_ID_SHIFT_BITS: u32 = 32;
+const OLD_LOG_HISTORY_ID_SHIFT: u32 = 32;
 
 /// The state machine for Raft, ownership decisions and membership. See the [module
 /// documentation](super).
-pub struct RaftCore {
+pub struct RaftStateMachine {
     replica: Replica,
     campaign: Campaign,
     leadership: Leadership,
@@ -56,12 +56,12 @@ pub struct RaftCore {
     next_timer_at: Option<Instant>,
     health_states: HealthStateTracker,
     /// The time at which the leader last proposed marking a dead balancer's proxy as not serving.
-    proxy_down_proposed_at: Option<Instant>,
+    last_proxy_down_proposal_at: Option<Instant>,
     bootstrap_node_election: BootstrapNodeElection,
     standalone_tracker: StandaloneTracker,
 }
 
-impl RaftCore {
+impl RaftStateMachine {
     /// Starts a node from the contents of its store. `restored` is `None` if the store is empty.
     ///
     /// # Errors
@@ -71,12 +71,12 @@ impl RaftCore {
         config: Config,
         restored: Option<RestoredStore>,
         now: ClockReading,
-    ) -> Result<RaftCore, StartError> {
+    ) -> Result<RaftStateMachine, StartError> {
         let replica = Replica::start(config, restored, now)?;
         let config = &replica.config;
         let election =
             ElectionTimer::new(config.timing, config.identity.role, config.election_seed, now.monotonic);
-        let mut core = RaftCore {
+        let mut core = RaftStateMachine {
             replica,
             campaign: Campaign { election_timer: election, vote_tracker: VoteTracker::new(now.monotonic) },
             leadership: Leadership::new(now.monotonic),
@@ -87,21 +87,21 @@ impl RaftCore {
             cluster_state_timers: Timers::new(),
             next_timer_at: None,
             health_states: HealthStateTracker::default(),
-            proxy_down_proposed_at: None,
+            last_proxy_down_proposal_at: None,
             bootstrap_node_election: BootstrapNodeElection::default(),
             standalone_tracker: StandaloneTracker::default(),
         };
         core.update_cluster_state_timers(Some(now.unix_time_ms));
-        core.update_lease_core(true);
+        core.update_lease_state_machine(true);
         core.run_until_idle();
         Ok(core)
     }
 }
 
 /// Accessors.
-impl RaftCore {
+impl RaftStateMachine {
     /// Returns the lease state machine, which the heartbeat thread drives.
-    pub fn lease_core(&self) -> Arc<Mutex<LeaseCore>> {
+    pub fn lease_core(&self) -> Arc<Mutex<LeaseStateMachine>> {
         Arc::clone(&self.replica.lease_core)
     }
 
@@ -191,14 +191,14 @@ impl RaftCore {
     }
 
     /// Returns this node's view of its peers with regard to standalone mode, for display.
-    pub fn pair_status(&self) -> PairStatus {
+    pub fn pair_status(&self) -> TwoNodeClusterStatus {
         self.standalone_tracker.pair_status(&self.replica)
     }
 
     /// Returns whether this node can exit during shutdown. It can exit once it has nothing left to
     /// hand over to another node.
     pub fn has_stepped_down(&self) -> bool {
-        let (replica, lease_core) = (&self.replica, self.replica.lock_lease_core());
+        let (replica, lease_core) = (&self.replica, self.replica.lock_lease_state_machine());
         let others = lease_core.peers().any(|p| {
             p.since_last_heartbeat < SHUTDOWN_PEER_TIMEOUT
                 && p.health.is_reachable_by_clients()
@@ -218,20 +218,20 @@ impl RaftCore {
 }
 
 /// Inputs, outputs and deadlines of the Raft thread.
-impl RaftCore {
+impl RaftStateMachine {
     /// Processes a Raft message from another node.
     pub fn handle_message(&mut self, message: Message, now: ClockReading) {
         self.replica.now = now;
         if message.to != self.replica.raft_id.0 || message.from == self.replica.raft_id.0 {
             return;
         }
-        if self.replica.lock_lease_core().is_barred_from_voting() {
+        if self.replica.lock_lease_state_machine().is_barred_from_voting() {
             // Do not respond, because a different vote may already have been cast under this node's
             // id. A duplicate process may have cast it, or this node may have voted before a
             // restore from backup.
             return;
         }
-        if self.replica.lock_lease_core().must_ignore_raft_messages(RaftId(message.from)) {
+        if self.replica.lock_lease_state_machine().must_ignore_raft_messages(RaftId(message.from)) {
             // Ignore the message, because the sender has different timing settings or belongs to
             // another cluster. That cluster may have admitted this node while this node's store was
             // still empty. Two unrelated Raft logs must never be mixed.
@@ -266,7 +266,7 @@ impl RaftCore {
         replica.now = now;
         let had_unpersisted_vote = replica.pending_writes.has_unpersisted_vote();
         let freed = replica.pending_writes.mark_persisted(number);
-        replica.lock_lease_core().set_last_persisted_seq(number);
+        replica.lock_lease_state_machine().set_last_persisted_seq(number);
         let voted = had_unpersisted_vote && !replica.pending_writes.has_unpersisted_vote();
         if voted {
             self.campaign.handle_vote_persisted(replica);
@@ -281,7 +281,7 @@ impl RaftCore {
                 self.step(answer);
             }
         }
-        self.begin_standalone_timeline();
+        self.activate_standalone_log_history();
         if !self.is_leader() {
             self.campaign.start_election_if_due(&mut self.replica, &self.standalone_tracker);
         }
@@ -294,7 +294,7 @@ impl RaftCore {
     pub fn handle_store_failed(&mut self, now: ClockReading) {
         self.replica.now = now;
         self.replica.pending_writes.mark_store_failed();
-        self.replica.lock_lease_core().set_store_failed(now.monotonic);
+        self.replica.lock_lease_state_machine().set_store_failed(now.monotonic);
     }
 
     /// Records that a message sent by [`super::RaftTransport::Stream`] could not be delivered to
@@ -348,8 +348,8 @@ impl RaftCore {
         self.run_until_idle();
     }
 
-    /// Records whether the changes from [`Output::OrphanedChanges`] were saved to disk.
-    pub fn handle_orphaned_changes_saved(&mut self, kept: bool, now: ClockReading) {
+    /// Records whether the changes from [`Output::DiscardedConfigChanges`] were saved to disk.
+    pub fn handle_discarded_config_save_result(&mut self, kept: bool, now: ClockReading) {
         self.replica.now = now;
         if !kept {
             return self.standalone_tracker.record_config_backup_failure(now.monotonic);
@@ -400,14 +400,14 @@ impl RaftCore {
         self.replica.outputs.pop_front()
     }
 
-    /// Returns the latest time at which [`RaftCore::handle_timeout`] must be called.
+    /// Returns the latest time at which [`RaftStateMachine::handle_timeout`] must be called.
     pub fn next_deadline(&self) -> Instant {
-        self.next_deadline_given_lease_core(&self.replica.lock_lease_core())
+        self.next_deadline_with_leases_locked(&self.replica.lock_lease_state_machine())
     }
 
-    /// Returns the same deadline as [`RaftCore::next_deadline`]. Use this variant if the caller has
+    /// Returns the same deadline as [`RaftStateMachine::next_deadline`]. Use this variant if the caller has
     /// already locked `lease_core`.
-    pub fn next_deadline_given_lease_core(&self, lease_core: &LeaseCore) -> Instant {
+    pub fn next_deadline_with_leases_locked(&self, lease_core: &LeaseStateMachine) -> Instant {
         let replica = &self.replica;
         let next = if self.is_leader() {
             self.leadership.next_tick_at
@@ -424,7 +424,7 @@ impl RaftCore {
 }
 
 /// Processing of the output of `raft`: writing, sending and applying.
-impl RaftCore {
+impl RaftStateMachine {
     fn step(&mut self, message: Message) {
         let raft = &mut self.replica.raft;
         let _ = raft.step(message);
@@ -548,7 +548,7 @@ impl RaftCore {
         self.replica.install_snapshot(snapshot);
         self.replica.fail_with_unknown_outcome(lost);
         self.update_cluster_state_timers(Some(self.replica.now.unix_time_ms));
-        self.update_lease_core(true);
+        self.update_lease_state_machine(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
 
@@ -592,14 +592,14 @@ impl RaftCore {
         self.leadership.forget_applied_proposals(state.index);
         self.replica.applied_state = Arc::new(state);
         self.update_cluster_state_timers(restored_wall_ms);
-        self.update_lease_core(needs_full_update || members_changed);
+        self.update_lease_state_machine(needs_full_update || members_changed);
         // Safety (epoch rule): once the first log entry of this term is applied, no older entry can
         // still change a group's owner, so the leader may start granting leases.
         let may_grant =
             self.is_leader() && self.replica.applied_state.index >= self.leadership.term_start_index;
         if may_grant {
             let now = self.replica.now.monotonic;
-            self.replica.lock_lease_core().enable_lease_grants(now);
+            self.replica.lock_lease_state_machine().enable_lease_grants(now);
         }
         self.replica.outputs.push_back(Output::StateChanged);
     }
@@ -620,9 +620,9 @@ impl RaftCore {
         out.extend(done.into_iter().map(|(ticket, result)| Output::RequestDone { ticket, result }));
     }
 
-    /// Passes the owner of each VIP group to [`LeaseCore`]. If `all` is true, this also passes the
+    /// Passes the owner of each VIP group to [`LeaseStateMachine`]. If `all` is true, this also passes the
     /// backend health states and the member list, which change less often.
-    fn update_lease_core(&mut self, all: bool) {
+    fn update_lease_state_machine(&mut self, all: bool) {
         let replica = &self.replica;
         let state = &replica.applied_state;
         let assignments = state
@@ -641,9 +641,9 @@ impl RaftCore {
             .collect();
         let active = state.groups.iter().filter(|g| g.config.all_active).map(|g| g.id);
         if !all {
-            let mut lease_core = replica.lock_lease_core();
+            let mut lease_core = replica.lock_lease_state_machine();
             lease_core.set_assignments(assignments, state.index);
-            lease_core.set_all_active_groups(active, &state.drained, state.index);
+            lease_core.set_active_active_groups(active, &state.drained, state.index);
             return;
         }
         // There may be many backends, so compute the changes before taking the lock.
@@ -651,7 +651,7 @@ impl RaftCore {
         let mut lease_core = lock_or_panic(&replica.lease_core);
         lease_core.set_assignments(assignments, state.index);
         lease_core.set_member_ids(state.members.iter().map(|m| m.node.id).collect());
-        lease_core.set_all_active_groups(active, &state.drained, state.index);
+        lease_core.set_active_active_groups(active, &state.drained, state.index);
         lease_core.set_health_states(changed);
         let members = state.members.iter().map(|m| (m.node.id, m.node.address));
         let configured: Vec<_> = replica.configured_peers().map(|p| (p.id, p.address)).collect();
@@ -691,7 +691,7 @@ impl RaftCore {
 }
 
 /// Tasks that only the Raft leader performs.
-impl RaftCore {
+impl RaftStateMachine {
     /// Detects and handles that this node has become the leader or has stopped being the leader.
     fn handle_role_change(&mut self) {
         let (raft, now) = (&mut self.replica.raft.raft, self.replica.now.monotonic);
@@ -709,7 +709,7 @@ impl RaftCore {
         let has_leader = raft.leader_id != raft::INVALID_ID;
         let (before, _) = std::mem::replace(&mut self.leadership.last_role_and_term, role);
         if before == StateRole::Leader {
-            self.replica.lock_lease_core().stop_leading();
+            self.replica.lock_lease_state_machine().stop_leading();
             self.stop_leading();
         }
         if has_leader {
@@ -728,7 +728,7 @@ impl RaftCore {
         self.health_states.clear_pending_proposals();
         let voters = self.voters().collect();
         self.standalone_tracker.campaign_immediately = false;
-        self.replica.lock_lease_core().start_leading(term, voters, now);
+        self.replica.lock_lease_state_machine().start_leading(term, voters, now);
         // Send the new leader's first proposals in the same message as the first log entry of its
         // term. This takes only one round trip and one fsync. Otherwise `raft` would send the first
         // entry alone and wait for a response.
@@ -763,7 +763,7 @@ impl RaftCore {
                 self.send_messages(vec![message]);
             }
         }
-        let quorum_at = self.replica.lock_lease_core().last_quorum_at();
+        let quorum_at = self.replica.lock_lease_state_machine().last_quorum_at();
         if self.is_leader()
             && quorum_at.is_some_and(|at| now.duration_since(at) >= timing.max_election_timeout)
         {
@@ -819,7 +819,7 @@ impl RaftCore {
         }
         let mut seen = health_states::collect_check_results(
             &replica.applied_state,
-            &replica.lock_lease_core(),
+            &replica.lock_lease_state_machine(),
             replica.raft_id,
         );
         self.health_states.drop_suspect_check_failures(
@@ -838,8 +838,9 @@ impl RaftCore {
     fn mark_unreachable_proxies_down(&mut self) {
         let now = self.replica.now.monotonic;
         let replica = &mut self.replica;
-        let proposed_recently =
-            self.proxy_down_proposed_at.is_some_and(|at| now.duration_since(at) < PROPOSAL_RETRY_INTERVAL);
+        let proposed_recently = self
+            .last_proxy_down_proposal_at
+            .is_some_and(|at| now.duration_since(at) < PROPOSAL_RETRY_INTERVAL);
         // A new leader must first wait for the other nodes' heartbeats to arrive.
         if replica.applied_state.proxies.is_empty()
             || proposed_recently
@@ -848,13 +849,13 @@ impl RaftCore {
             return;
         }
         let dead = {
-            let lease_core = replica.lock_lease_core();
+            let lease_core = replica.lock_lease_state_machine();
             let is_unreachable =
                 |n: &&NodeId| **n != replica.raft_id.node() && lease_core.peer(**n).is_none_or(|p| !p.alive);
             replica.applied_state.proxies.iter().find(is_unreachable).copied()
         };
         if let Some(node) = dead {
-            self.proxy_down_proposed_at = Some(now);
+            self.last_proxy_down_proposal_at = Some(now);
             let reason = "the node is silent".to_owned();
             self.leadership.propose(replica, Change::Proxy { node, serves: false, reason }, "");
         }
@@ -863,13 +864,13 @@ impl RaftCore {
 
 /// Operations that start a new log: bootstrapping, entering standalone mode, and discarding the
 /// store to rejoin another node.
-impl RaftCore {
+impl RaftStateMachine {
     fn bootstrap_cluster(&mut self) {
         bootstrap::create_cluster(&mut self.replica);
         self.leadership.last_role_and_term =
             (StateRole::Follower, bootstrap::FIRST_SNAPSHOT_INDEX_AND_TERM.1);
         self.campaign.election_timer.reset(self.replica.now.monotonic);
-        self.update_lease_core(true);
+        self.update_lease_state_machine(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
 
@@ -887,11 +888,11 @@ impl RaftCore {
         self.restart_with_log(me, log, self.replica.applied_state.index);
         let number = self.replica.persist_first_snapshot(snapshot);
         self.standalone_tracker.prepare_standalone_log_history(timeline, number);
-        self.replica.lock_lease_core().stop_leading();
+        self.replica.lock_lease_state_machine().stop_leading();
     }
 
     /// Completes the switch to standalone mode once the first write of the new Raft log is on disk.
-    fn begin_standalone_timeline(&mut self) {
+    fn activate_standalone_log_history(&mut self) {
         let Some(timeline) = self
             .standalone_tracker
             .take_persisted_log_history_id(self.replica.pending_writes.last_persisted_seq)
@@ -899,9 +900,9 @@ impl RaftCore {
             return;
         };
         let (me, now) = (self.replica.raft_id, self.replica.now.monotonic);
-        self.replica.lock_lease_core().begin_standalone_timeline(me, timeline, now);
+        self.replica.lock_lease_state_machine().activate_standalone_log_history(me, timeline, now);
         self.update_cluster_state_timers(None);
-        self.update_lease_core(true);
+        self.update_lease_state_machine(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
 
@@ -910,8 +911,11 @@ impl RaftCore {
     fn discard_store_and_rejoin(&mut self) {
         let replica = &mut self.replica;
         let now = replica.now.monotonic;
-        let Some((to, to_timeline)) = replica.lock_lease_core().winning_node_and_timeline() else { return };
-        let why = match replica.lock_lease_core().is_store_outdated() {
+        let Some((to, to_timeline)) = replica.lock_lease_state_machine().winning_node_and_log_history()
+        else {
+            return;
+        };
+        let why = match replica.lock_lease_state_machine().is_store_outdated() {
             true => {
                 "this node's store is older than its peers expect (the machine or its data_dir was restored \
                  to an earlier state)"
@@ -923,7 +927,7 @@ impl RaftCore {
             timeline = to_timeline,
             "{why}: this node discards its store and rejoins as a new member"
         );
-        let salt = to_timeline ^ replica.applied_state.timeline << OLD_TIMELINE_ID_SHIFT_BITS;
+        let salt = to_timeline ^ replica.applied_state.timeline << OLD_LOG_HISTORY_ID_SHIFT;
         let me = RaftId::new(replica.raft_id.node(), replica.derive_raft_id_random_part(salt));
         replica.cluster_id = 0;
         replica.applied_state = Arc::new(State::default());
@@ -940,9 +944,9 @@ impl RaftCore {
             must_fsync: true,
             ..StoreWrite::default()
         }));
-        self.replica.lock_lease_core().reset_after_store_discarded(me, now);
+        self.replica.lock_lease_state_machine().reset_after_store_discarded(me, now);
         self.update_cluster_state_timers(None);
-        self.update_lease_core(true);
+        self.update_lease_state_machine(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
 

@@ -16,7 +16,7 @@ use raft::{GetEntriesContext, RawNode, StateRole, Storage as _};
 use super::api::{ClockReading, Output, PendingRequestId, RaftTransport, RequestError};
 use super::disk::PendingWrites;
 use crate::config::{Config, Peer};
-use crate::lease::LeaseCore;
+use crate::lease::LeaseStateMachine;
 use crate::lock::lock_or_panic;
 use crate::raft::{Log, RaftId, RestoredStore, SnapshotData, StoreWrite};
 use crate::rules::SafetyRule;
@@ -61,7 +61,7 @@ pub enum StartError {
 pub(super) struct Replica {
     pub(super) config: Config,
     pub(super) raft_id: RaftId,
-    pub(super) lease_core: Arc<Mutex<LeaseCore>>,
+    pub(super) lease_core: Arc<Mutex<LeaseStateMachine>>,
     pub(super) raft: RawNode<Log>,
     pub(super) applied_state: Arc<State>,
     pub(super) conf_state: ConfState,
@@ -109,9 +109,15 @@ impl Replica {
         };
         let hard_state = log.hard_state().clone();
         let restored_through = log.last_entry_index();
-        let mut lease_core =
-            LeaseCore::new(&config, me, data.cluster_id, hard_state.term, restored_through, now.monotonic);
-        lease_core.set_timeline(data.cluster_state.timeline);
+        let mut lease_core = LeaseStateMachine::new(
+            &config,
+            me,
+            data.cluster_id,
+            hard_state.term,
+            restored_through,
+            now.monotonic,
+        );
+        lease_core.set_log_history_id(data.cluster_state.timeline);
         lease_core.set_store_write_count_at_startup(restored.as_ref().map_or(0, |r| r.store_write_count));
         let applied = log.newest_snapshot().get_metadata().index;
         let raft = new_raft(me, log, applied)?;
@@ -134,7 +140,7 @@ impl Replica {
         })
     }
 
-    pub(super) fn lock_lease_core(&self) -> MutexGuard<'_, LeaseCore> {
+    pub(super) fn lock_lease_state_machine(&self) -> MutexGuard<'_, LeaseStateMachine> {
         lock_or_panic(&self.lease_core)
     }
 
@@ -149,7 +155,7 @@ impl Replica {
         if id != raft::INVALID_ID {
             return Some(RaftId(id).node());
         }
-        self.lock_lease_core().leader().map(|(id, _)| id.node())
+        self.lock_lease_state_machine().leader().map(|(id, _)| id.node())
     }
 
     /// Returns the Raft ids of the voters.
@@ -173,7 +179,9 @@ impl Replica {
         let configured = self.config.peers.iter().find(|p| p.id == node).map(|p| p.address);
         // Prefer the address in the local node file, which says how to reach the peer from this
         // machine.
-        configured.or(member).or_else(|| self.lock_lease_core().peer(node).map(|p| p.identity.address))
+        configured
+            .or(member)
+            .or_else(|| self.lock_lease_state_machine().peer(node).map(|p| p.identity.address))
     }
 
     /// Returns whether the voters changed less than the minimum election timeout ago.
@@ -200,7 +208,7 @@ impl Replica {
     /// could not decode the command and would have to stop.
     pub(super) fn propose(&mut self, command: Vec<u8>) -> Result<u64, RequestError> {
         if command.first().is_some_and(|format| *format > formats::FIRST_REPLICATION_FORMAT)
-            && let Some(why) = self.lock_lease_core().unsupported_command_reason(&command)
+            && let Some(why) = self.lock_lease_state_machine().unsupported_command_reason(&command)
         {
             return Err(RequestError::InvalidState(why));
         }
@@ -274,7 +282,7 @@ impl Replica {
             self.cluster_id = data.cluster_id;
             let mut lease_core = lock_or_panic(&self.lease_core);
             lease_core.set_cluster_id(data.cluster_id);
-            lease_core.set_timeline(self.applied_state.timeline);
+            lease_core.set_log_history_id(self.applied_state.timeline);
         }
         self.raft.mut_store().install_snapshot(snapshot);
     }

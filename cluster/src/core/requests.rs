@@ -191,7 +191,7 @@ impl PendingRequests {
                 "the cluster already has the maximum of {MAX_MEMBERS} members, including pending joins: remove one first"
             ));
         }
-        let heard = replica.lock_lease_core().peer(node.id).filter(|p| p.alive).map(|p| p.identity);
+        let heard = replica.lock_lease_state_machine().peer(node.id).filter(|p| p.alive).map(|p| p.identity);
         if let Some(reported) = heard.filter(|reported| **reported != node) {
             return invalid_state(format!(
                 "node {} identifies itself as {} \"{}\" at {}: join it with these values, or correct its node file",

@@ -21,10 +21,13 @@ use komainu_proto::domain::{NodeId, Role};
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState};
 
 use super::api::{Output, RequestError};
-use super::pair_status::PairStatus;
+use super::pair_status::TwoNodeClusterStatus;
 use super::replica::Replica;
-use crate::lease::LeaseCore;
-use crate::pair::{self, MAX_NETWORK_PROBE_AGE, OrphanedChanges, PEER_BOOT_TIMEOUT, PairPolicy, ProbeResult};
+use crate::lease::LeaseStateMachine;
+use crate::pair::{
+    self, DiscardedConfigChanges, MAX_NETWORK_PROBE_AGE, PEER_BOOT_TIMEOUT, ProbeResult,
+    TwoNodePartitionPolicy,
+};
 use crate::raft::RaftId;
 use crate::state::{Member, Revision};
 use crate::time::Instant;
@@ -48,7 +51,7 @@ pub(super) struct StandaloneTracker {
     pub(super) standalone_start_write_seq: u64,
     /// The ID of the Raft log history that this node is about to start in standalone mode. The
     /// history starts once the write `standalone_start_write_seq` is on disk.
-    pending_timeline: Option<u64>,
+    pending_log_history_id: Option<u64>,
     /// Whether this process has established that no other machine answers for the cluster's
     /// addresses.
     no_other_host_claims_vips: bool,
@@ -90,20 +93,20 @@ impl StandaloneTracker {
         self.standalone_start_write_seq = base_write;
         self.no_other_host_claims_vips = true;
         self.campaign_immediately = true;
-        self.pending_timeline = Some(timeline);
+        self.pending_log_history_id = Some(timeline);
     }
 
     /// Takes the ID of the pending Raft log history, once that history's first write is on disk.
     /// `persisted` is the sequence number of the newest completed write.
     pub(super) fn take_persisted_log_history_id(&mut self, persisted: u64) -> Option<u64> {
-        self.pending_timeline.take_if(|_| persisted >= self.standalone_start_write_seq)
+        self.pending_log_history_id.take_if(|_| persisted >= self.standalone_start_write_seq)
     }
 
     /// Returns this node's view of its peers with regard to standalone mode, for display.
-    pub(super) fn pair_status(&self, replica: &Replica) -> PairStatus {
-        let is_pair = other_voter_of_pair(replica).is_some();
+    pub(super) fn pair_status(&self, replica: &Replica) -> TwoNodeClusterStatus {
+        let has_exactly_two_balancers = other_voter_of_pair(replica).is_some();
         let others = peers_dropped_by_forced_standalone(replica);
-        let lease_core = replica.lock_lease_core();
+        let lease_core = replica.lock_lease_state_machine();
         let shortest =
             others.as_ref().ok().and_then(|all| node_with_latest_heartbeat(replica, &lease_core, all));
         let unreachable_time = shortest.and_then(|(_, unreachable_time)| unreachable_time);
@@ -116,9 +119,9 @@ impl StandaloneTracker {
             ),
             Err(why) => (Err(why), Vec::new()),
         };
-        PairStatus {
+        TwoNodeClusterStatus {
             policy: replica.config.two_node_partition_policy,
-            is_pair,
+            has_exactly_two_balancers,
             peer,
             other_nodes: others,
             peer_unreachable_duration: unreachable_time,
@@ -139,7 +142,7 @@ impl StandaloneTracker {
     /// Decides whether this node enters standalone mode, or discards its diverged Raft log to
     /// rejoin another node. Also starts or stops probing the service network.
     pub(super) fn next_transition(&mut self, replica: &mut Replica) -> Option<StandaloneTransition> {
-        let yields_to = replica.lock_lease_core().winning_node_and_timeline();
+        let yields_to = replica.lock_lease_state_machine().winning_node_and_log_history();
         if let Some((to, to_timeline)) = yields_to {
             return self.abandon_log_for_peer_log(replica, to, to_timeline);
         }
@@ -149,7 +152,7 @@ impl StandaloneTracker {
         if self.must_probe_before_resuming(replica) && heard.is_some_and(|s| s.claimed_address.is_none()) {
             self.no_other_host_claims_vips = true;
         }
-        let peer = peer_to_continue_without(replica);
+        let peer = peer_droppable_for_standalone_mode(replica);
         let needs_probe = self.must_probe_before_resuming(replica)
             || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
         if needs_probe != self.is_probing {
@@ -187,7 +190,7 @@ impl StandaloneTracker {
     /// network.
     fn may_enter_standalone(&self, replica: &Replica, peer: RaftId) -> bool {
         let now = replica.now.monotonic;
-        let lease_core = replica.lock_lease_core();
+        let lease_core = replica.lock_lease_state_machine();
         if peer_has_exited(replica, &lease_core, peer) {
             return lease_core.may_vote(now);
         }
@@ -228,7 +231,7 @@ impl StandaloneTracker {
         // An operator may have forced one node into standalone mode. The remaining nodes may then
         // have formed a majority and made their own changes.
         let others_may_have_changes =
-            replica.conf_state.voters.len() > 2 && !replica.lock_lease_core().is_store_outdated();
+            replica.conf_state.voters.len() > 2 && !replica.lock_lease_state_machine().is_store_outdated();
         if replica.applied_state.solo.is_none() && !others_may_have_changes {
             return Some(StandaloneTransition::Rejoin);
         }
@@ -242,13 +245,13 @@ impl StandaloneTracker {
         self.discarded_config_save_state = Some(Ok(()));
         let since = |r: &&Arc<Revision>| base.is_some_and(|base| r.revision > base);
         let changes = state.history.iter().filter(since).cloned().collect();
-        replica.outputs.push_back(Output::OrphanedChanges(Box::new(OrphanedChanges {
-            abandoned_timeline_id: state.timeline,
+        replica.outputs.push_back(Output::DiscardedConfigChanges(Box::new(DiscardedConfigChanges {
+            abandoned_log_history_id: state.timeline,
             surviving_node: to,
-            surviving_timeline: to_timeline,
+            surviving_log_history_id: to_timeline,
             base_revision: base,
             changes,
-            document: state.export_document(),
+            document: state.export_active_config(),
         })));
         None
     }
@@ -256,12 +259,12 @@ impl StandaloneTracker {
 
 /// Returns when this node must next check on an unreachable peer. The check may start a probe of
 /// the service network or a switch to standalone mode.
-pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore) -> Option<Instant> {
+pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseStateMachine) -> Option<Instant> {
     if replica.conf_state.voters.len() != 2 {
         return None;
     }
     let peer = other_voter_of_pair(replica)?;
-    if replica.config.two_node_partition_policy != PairPolicy::Availability
+    if replica.config.two_node_partition_policy != TwoNodePartitionPolicy::Availability
         && !has_stopped_cleanly(replica, lease_core, peer)
     {
         return None;
@@ -282,7 +285,7 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore
 pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), RequestError> {
     let others = peers_dropped_by_forced_standalone(replica).map_err(RequestError::InvalidState)?;
     let (last, free) = {
-        let lease_core = replica.lock_lease_core();
+        let lease_core = replica.lock_lease_state_machine();
         (
             node_with_latest_heartbeat(replica, &lease_core, &others),
             lease_core.may_vote(replica.now.monotonic),
@@ -309,7 +312,7 @@ pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), Reques
 pub(super) fn start_standalone_log_history(replica: &mut Replica, who: &str) -> (u64, RaftId) {
     let voters: BTreeSet<NodeId> = replica.voters().map(RaftId::node).collect();
     let mut state = replica.state_with_unapplied_entries();
-    let known = replica.raft.raft.term.max(replica.lock_lease_core().term()).max(state.timeline);
+    let known = replica.raft.raft.term.max(replica.lock_lease_state_machine().term()).max(state.timeline);
     let node = replica.raft_id.node();
     let place = voters.iter().take_while(|id| **id < node).count();
     let timeline = pair::next_standalone_raft_term(known, place as u64, voters.len() as u64);
@@ -328,7 +331,7 @@ pub(super) fn start_standalone_log_history(replica: &mut Replica, who: &str) -> 
 /// probe starts after that period. No probe is needed if the peer's process is known to have
 /// exited.
 fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
-    let lease_core = replica.lock_lease_core();
+    let lease_core = replica.lock_lease_state_machine();
     let unreachable_time = voter_unreachable_duration(replica, &lease_core, peer);
     unreachable_time.is_some_and(|s| s >= pair::network_probe_delay(&replica.config.timing))
         && replica.now.monotonic >= lease_core.no_vote_period_ends_at()
@@ -338,19 +341,19 @@ fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
 /// Returns the only peer, if this node may automatically continue alone. Under the policy `safety`,
 /// the peer must have shut down cleanly. After a restart, such a peer cannot own a group without
 /// this node.
-fn peer_to_continue_without(replica: &Replica) -> Option<RaftId> {
+fn peer_droppable_for_standalone_mode(replica: &Replica) -> Option<RaftId> {
     let peer = other_voter_of_pair(replica).filter(|_| !replica.pending_writes.has_failed())?;
     let may = match replica.config.two_node_partition_policy {
-        PairPolicy::Availability => true,
-        PairPolicy::Safety => {
-            let lease_core = replica.lock_lease_core();
+        TwoNodePartitionPolicy::Availability => true,
+        TwoNodePartitionPolicy::Safety => {
+            let lease_core = replica.lock_lease_state_machine();
             !lease_core.is_stepping_down() && has_stopped_cleanly(replica, &lease_core, peer)
         }
     };
     may.then_some(peer)
 }
 
-fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
+fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseStateMachine, peer: RaftId) -> bool {
     peer_has_exited(replica, lease_core, peer)
         && lease_core.peer(peer.node()).is_some_and(|p| p.stepping_down)
 }
@@ -358,7 +361,7 @@ fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) 
 /// Returns whether the peer's process is known to have exited recently. Even a restarted peer
 /// cannot own a VIP group yet. It needs this node's acknowledgements until [`PEER_BOOT_TIMEOUT`]
 /// has passed.
-fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
+fn peer_has_exited(replica: &Replica, lease_core: &LeaseStateMachine, peer: RaftId) -> bool {
     let node = peer.node();
     lease_core.has_peer_process_exited(node)
         && lease_core
@@ -367,7 +370,11 @@ fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> b
 }
 
 /// Returns how long a voter has been unreachable, or `None` if it is too early to tell.
-fn voter_unreachable_duration(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> Option<Duration> {
+fn voter_unreachable_duration(
+    replica: &Replica,
+    lease_core: &LeaseStateMachine,
+    peer: RaftId,
+) -> Option<Duration> {
     let now = replica.now.monotonic;
     let node = peer.node();
     let peer_loss_timeout = pair::peer_loss_timeout(&replica.config.timing);
@@ -407,7 +414,7 @@ fn peers_dropped_by_forced_standalone(replica: &Replica) -> Result<Vec<RaftId>, 
 /// See [`voter_unreachable_duration`].
 fn node_with_latest_heartbeat(
     replica: &Replica,
-    lease_core: &LeaseCore,
+    lease_core: &LeaseStateMachine,
     nodes: &[RaftId],
 ) -> Option<(RaftId, Option<Duration>)> {
     nodes
@@ -436,12 +443,12 @@ fn other_voter_of_pair(replica: &Replica) -> Option<RaftId> {
     let may_change = replica
         .unapplied_entries()
         .iter()
-        .any(|e| changes_membership_beyond_peer(e, replica.raft_id, peer.node()));
+        .any(|e| changes_members_other_than_peer(e, replica.raft_id, peer.node()));
     (peer.node() != me && !third && is_balancer && !may_change).then_some(peer)
 }
 
 /// Returns whether an entry would add or remove a third node, or remove this node.
-fn changes_membership_beyond_peer(entry: &Entry, me: RaftId, peer: NodeId) -> bool {
+fn changes_members_other_than_peer(entry: &Entry, me: RaftId, peer: NodeId) -> bool {
     use prost_raft::Message as _;
     let changes = match entry.get_entry_type() {
         EntryType::EntryNormal => return false,

@@ -178,7 +178,7 @@ impl LeadershipTransfer {
         let h = self
             .last_sent_transfer_message
             .filter(|h| h.term == replica.raft.raft.term && replica.is_leader())?;
-        let gone = replica.lock_lease_core().peer(RaftId(h.target).node()).is_none_or(|p| !p.alive);
+        let gone = replica.lock_lease_state_machine().peer(RaftId(h.target).node()).is_none_or(|p| !p.alive);
         if gone || now.duration_since(h.sent_at) >= replica.config.timing.max_election_timeout {
             replica.raft.raft.become_follower(h.term, raft::INVALID_ID);
             return None;

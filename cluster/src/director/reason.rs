@@ -3,7 +3,7 @@
 use komainu_proto::domain::NodeId;
 
 use super::OwnershipDirector;
-use crate::lease::LeaseCore;
+use crate::lease::LeaseStateMachine;
 use crate::state::{Change, GroupState, State};
 
 impl OwnershipDirector {
@@ -13,7 +13,7 @@ impl OwnershipDirector {
         group: &GroupState,
         state: &State,
         change: &Change,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
     ) -> String {
         let Some(owner) = group.owner else {
             let alone = state.solo.as_ref().and_then(|solo| state.member(solo.node));
@@ -36,7 +36,7 @@ impl OwnershipDirector {
             group.wanted.as_ref().is_some_and(|w| w.node == target || w.excluded_node == Some(owner));
         let prefers = |to: NodeId| group.config.preempt && group.config.prefer.as_deref() == Some(&name(to));
         let owner_name = name(owner);
-        if let Some(signals) = self.owner_selector_by_readiness.replacement_reason(group) {
+        if let Some(signals) = self.readiness_based_owner_selector.replacement_reason(group) {
             return format!("{owner_name} is not ready: {signals}");
         }
         match target {

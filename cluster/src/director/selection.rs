@@ -6,7 +6,7 @@ use std::time::Duration;
 use komainu_proto::domain::{GroupId, NodeId};
 
 use super::OwnerCandidate;
-use crate::lease::{GroupOwnership, LeaseCore};
+use crate::lease::{GroupOwnership, LeaseStateMachine};
 use crate::readiness::{GroupReadiness, ReadinessSignal, ReadinessSignals};
 use crate::rules::SafetyRule;
 use crate::state::{GroupState, State};
@@ -19,7 +19,7 @@ const MAX_BACKEND_DOWN_DELAY: Duration = Duration::from_secs(4);
 
 /// The leader's record of the owners that are less ready than another balancer.
 #[derive(Debug, Default)]
-pub(super) struct ReadinessOwnerSelector {
+pub(super) struct ReadinessBasedOwnerSelector {
     less_ready_owners: BTreeMap<GroupId, LessReadyOwner>,
     /// The VIP groups whose owner reaches fewer backends than another candidate does. Each value
     /// holds the ownership epoch and the time at which this condition began.
@@ -55,7 +55,7 @@ impl CandidateWithReadiness {
         candidate: OwnerCandidate,
         group: GroupId,
         state: &State,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
     ) -> CandidateWithReadiness {
         let reported = lease_core.readiness_of(candidate.node);
         let readiness = reported.and_then(|r| r.for_group(group, state.revision));
@@ -69,8 +69,8 @@ impl CandidateWithReadiness {
             && self.readiness.zip(other.readiness).is_some_and(|(a, b)| a.is_clearly_better_than(&b))
     }
 
-    fn has_failed_trial(&self) -> bool {
-        self.readiness.is_some_and(|r| r.has_failed_trial)
+    fn failed_last_ownership_attempt(&self) -> bool {
+        self.readiness.is_some_and(|r| r.failed_last_ownership_attempt)
     }
 
     fn may_preempt(&self, owner: &CandidateWithReadiness) -> bool {
@@ -89,7 +89,7 @@ fn is_skipped_after_owner_failure(
     state: &State,
 ) -> bool {
     let node = standby.candidate.node;
-    if !standby.has_failed_trial() || group.owner == Some(node) {
+    if !standby.failed_last_ownership_attempt() || group.owner == Some(node) {
         return false;
     }
     let is_owner = |c: &CandidateWithReadiness| group.owner == Some(c.candidate.node);
@@ -104,14 +104,14 @@ fn is_skipped_after_owner_failure(
     };
     let excluded = group.wanted.and_then(|wanted| wanted.excluded_node);
     let is_alternative = |c: &CandidateWithReadiness| {
-        !c.has_failed_trial()
+        !c.failed_last_ownership_attempt()
             && (c.candidate.has_recent_forwarding_tables || is_owner(c))
             && excluded != Some(c.candidate.node)
     };
     !is_requested && candidates.iter().any(is_alternative)
 }
 
-impl ReadinessOwnerSelector {
+impl ReadinessBasedOwnerSelector {
     /// Returns the candidates, except those that are clearly less ready than another. The owner is
     /// removed only after its [failover delay](GroupReadiness::failover_delay). A `drained` node is
     /// added if it is clearly more ready than all `candidates`.
@@ -121,7 +121,7 @@ impl ReadinessOwnerSelector {
         candidates: Vec<OwnerCandidate>,
         drained: &[OwnerCandidate],
         state: &State,
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
         now: Instant,
     ) -> Vec<OwnerCandidate> {
         if SafetyRule::ReadyOwner.is_disabled() {
@@ -180,7 +180,7 @@ impl ReadinessOwnerSelector {
         group: &GroupState,
         owner: Option<CandidateWithReadiness>,
         rated: &[CandidateWithReadiness],
-        lease_core: &LeaseCore,
+        lease_core: &LeaseStateMachine,
         now: Instant,
     ) -> bool {
         let known =

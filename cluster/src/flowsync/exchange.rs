@@ -99,22 +99,22 @@ pub struct FlowDumpRequest {
 
 /// Flow changes from a peer that the data path must apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReceivedChanges {
+pub struct ReceivedFlowChanges {
     /// The peer that sent the changes.
     pub peer: NodeId,
     /// A non-zero tag that identifies the current full sync. The data path stores the tag with each
     /// received flow. After the full sync, flows without this tag are stale.
     pub full_sync_tag: u32,
     /// The steps to apply, in order.
-    pub steps_to_apply: Vec<SyncStep>,
+    pub steps_to_apply: Vec<FlowTableUpdateStep>,
     /// The groups whose changes must be ignored, because another peer sends their flows under a
     /// newer epoch.
     pub stale_groups: Vec<GroupId>,
 }
 
-/// One step of a [`ReceivedChanges`] item.
+/// One step of a [`ReceivedFlowChanges`] item.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SyncStep {
+pub enum FlowTableUpdateStep {
     /// Apply these changes to the flow table.
     ApplyChanges(Vec<Change>),
     /// The full sync is complete. Remove the stale flows of these groups. A flow is stale if it
@@ -189,7 +189,7 @@ impl FlowSyncStateMachine {
     }
 
     /// Sets the `all_active` groups. Must be called before [`FlowSyncStateMachine::set_owned_groups`].
-    pub fn set_all_active_groups(&mut self, groups: impl IntoIterator<Item = GroupId>) {
+    pub fn set_active_active_groups(&mut self, groups: impl IntoIterator<Item = GroupId>) {
         self.all_active_groups = groups.into_iter().collect();
     }
 
@@ -343,7 +343,7 @@ impl FlowSyncStateMachine {
     pub fn poll_received_changes(
         &mut self,
         blocked: impl Fn(&[GroupOwnership]) -> bool,
-    ) -> Option<ReceivedChanges> {
+    ) -> Option<ReceivedFlowChanges> {
         let (installed, next_mark) = (self.installed_tables_log_index, &mut self.next_full_sync_tag);
         let all_forward =
             |group: &GroupId| self.all_active_groups.contains(group) && !SafetyRule::FlowsOfAll.is_disabled();
@@ -379,13 +379,13 @@ impl FlowSyncStateMachine {
             let mut steps = Vec::new();
             link.groups_finishing_full_sync.clear();
             if !data.changes.is_empty() {
-                steps.push(SyncStep::ApplyChanges(data.changes.clone()));
+                steps.push(FlowTableUpdateStep::ApplyChanges(data.changes.clone()));
             }
             if data.completes_full_sync {
                 // Do not remove stale flows of `all_active` groups: some of their flows come from
                 // other balancers, and they expire on their own.
                 let groups = scope.iter().map(|o| o.group).filter(|g| !stale.contains(g) && !all_forward(g));
-                steps.push(SyncStep::RemoveStaleFlows(groups.collect()));
+                steps.push(FlowTableUpdateStep::RemoveStaleFlows(groups.collect()));
                 link.groups_finishing_full_sync =
                     scope.iter().filter(|o| !stale.contains(&o.group)).copied().collect();
             }
@@ -394,7 +394,7 @@ impl FlowSyncStateMachine {
             // node. While this node holds the lease, the local data path adds those flows and
             // ignores removals.
             stale.retain(|group| !self.owned_groups.iter().any(|o| o.group == *group));
-            return Some(ReceivedChanges {
+            return Some(ReceivedFlowChanges {
                 peer,
                 full_sync_tag: mark,
                 steps_to_apply: steps,

@@ -53,8 +53,8 @@ mod tests;
 mod wire;
 
 pub use exchange::{
-    FlowDumpRequest, FlowSyncStateMachine, OutgoingDatagram, PeerStatus, ReceivedChanges, SyncBarrier,
-    SyncStep, ack_report_associated_data, flow_datagram_associated_data,
+    FlowDumpRequest, FlowSyncStateMachine, FlowTableUpdateStep, OutgoingDatagram, PeerStatus,
+    ReceivedFlowChanges, SyncBarrier, ack_report_associated_data, flow_datagram_associated_data,
 };
 pub use flow::{Change, FlowSyncKey, FlowSyncRecord, SnatBinding, SyncUrgency};
 pub use limits::{

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use komainu_proto::domain::{GroupId, ServiceId};
 
-use super::{Change, FlowSyncKey, FlowSyncRecord, ReceivedChanges, SnatBinding, SyncStep};
+use super::{Change, FlowSyncKey, FlowSyncRecord, FlowTableUpdateStep, ReceivedFlowChanges, SnatBinding};
 
 /// A simulated flow table.
 #[derive(Debug, Default)]
@@ -76,13 +76,13 @@ impl SimFlowTable {
     /// adds missing flows, reports them as changes, and removes nothing.
     pub fn apply_changes(
         &mut self,
-        work: &ReceivedChanges,
+        work: &ReceivedFlowChanges,
         group_of: impl Fn(ServiceId) -> GroupId,
         owns: impl Fn(GroupId) -> bool,
     ) {
         for step in &work.steps_to_apply {
             match step {
-                SyncStep::ApplyChanges(changes) => {
+                FlowTableUpdateStep::ApplyChanges(changes) => {
                     for change in changes {
                         let group = group_of(change.service());
                         if work.stale_groups.contains(&group) {
@@ -111,7 +111,7 @@ impl SimFlowTable {
                         }
                     }
                 }
-                SyncStep::RemoveStaleFlows(groups) => {
+                FlowTableUpdateStep::RemoveStaleFlows(groups) => {
                     let stale = self.flow_slots.iter().flatten().filter(|(record, mark)| {
                         let group = group_of(record.key.service);
                         *mark != work.full_sync_tag && groups.contains(&group) && !owns(group)

@@ -19,7 +19,7 @@ const TEST_GROUP_ID: GroupId = GroupId(1);
 struct Node {
     id: NodeId,
     encryption_session_id: SessionId,
-    flow_exchange: FlowSyncStateMachine,
+    flow_sync_state_machine: FlowSyncStateMachine,
     flow_table: SimFlowTable,
     installed_tables_log_index: u64,
     alive: bool,
@@ -66,7 +66,7 @@ impl FlowSyncSimulation {
             world.nodes.push(Node {
                 id: NodeId(id),
                 encryption_session_id: SessionId([0; 16]),
-                flow_exchange: FlowSyncStateMachine::new(NodeId(id), SessionId([0; 16])),
+                flow_sync_state_machine: FlowSyncStateMachine::new(NodeId(id), SessionId([0; 16])),
                 flow_table: SimFlowTable::default(),
                 installed_tables_log_index: 1,
                 alive: false,
@@ -89,25 +89,25 @@ impl FlowSyncSimulation {
         let all: Vec<NodeId> = self.nodes.iter().map(|n| n.id).chain([NodeId(1), NodeId(2)]).collect();
         let n = &mut self.nodes[node];
         n.encryption_session_id = SessionId([self.session_count; 16]);
-        n.flow_exchange = FlowSyncStateMachine::new(n.id, n.encryption_session_id);
-        n.flow_exchange.set_peers(all, now);
-        n.flow_exchange.set_outgoing_tables_log_index(1);
+        n.flow_sync_state_machine = FlowSyncStateMachine::new(n.id, n.encryption_session_id);
+        n.flow_sync_state_machine.set_peers(all, now);
+        n.flow_sync_state_machine.set_outgoing_tables_log_index(1);
         n.flow_table = SimFlowTable::default();
         (n.alive, n.is_owner) = (true, false);
     }
 
     fn make_owner(&mut self, node: usize, epoch: u64) {
         let node = &mut self.nodes[node];
-        node.flow_exchange
+        node.flow_sync_state_machine
             .set_owned_groups(vec![GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: epoch }]);
         node.is_owner = true;
     }
 
     /// Makes the node one of the active balancers of an `all_active` group.
-    fn join_all_active(&mut self, node: usize, epoch: u64) {
+    fn join_active_active_group(&mut self, node: usize, epoch: u64) {
         let node = &mut self.nodes[node];
-        node.flow_exchange.set_all_active_groups([TEST_GROUP_ID]);
-        node.flow_exchange
+        node.flow_sync_state_machine.set_active_active_groups([TEST_GROUP_ID]);
+        node.flow_sync_state_machine
             .set_owned_groups(vec![GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: epoch }]);
     }
 
@@ -122,17 +122,17 @@ impl FlowSyncSimulation {
         {
             let other = *node.flow_table.get(&other).expect("the binding has a flow");
             node.flow_table.remove(&other.key);
-            node.flow_exchange.push_change(other.to_removal(), SyncUrgency::Normal);
+            node.flow_sync_state_machine.push_change(other.to_removal(), SyncUrgency::Normal);
         }
         node.flow_table.insert(record, 0);
-        node.flow_exchange.push_change(Change::Upsert(record), SyncUrgency::Normal);
+        node.flow_sync_state_machine.push_change(Change::Upsert(record), SyncUrgency::Normal);
     }
 
     fn remove_flow(&mut self, node: usize, n: u16) {
         let node = &mut self.nodes[node];
         if let Some(record) = node.flow_table.get(&flow_key(n)).copied() {
             node.flow_table.remove(&record.key);
-            node.flow_exchange.push_change(record.to_removal(), SyncUrgency::Normal);
+            node.flow_sync_state_machine.push_change(record.to_removal(), SyncUrgency::Normal);
         }
     }
 
@@ -142,27 +142,27 @@ impl FlowSyncSimulation {
         if !node.alive {
             return;
         }
-        node.flow_exchange.set_installed_tables_log_index(node.installed_tables_log_index);
-        node.flow_exchange.handle_timeout(now);
-        while let Some(dump) = node.flow_exchange.next_dump_request() {
+        node.flow_sync_state_machine.set_installed_tables_log_index(node.installed_tables_log_index);
+        node.flow_sync_state_machine.handle_timeout(now);
+        while let Some(dump) = node.flow_sync_state_machine.next_dump_request() {
             let (flows, next) = node.flow_table.dump_batch(dump.flow_table_start_slot, 50);
             let flows: Vec<Change> = flows.copied().map(Change::Upsert).collect();
-            node.flow_exchange.queue_dump_batch(&dump, flows, next);
+            node.flow_sync_state_machine.queue_dump_batch(&dump, flows, next);
         }
-        while let Some(work) = node.flow_exchange.poll_received_changes(|_| false) {
+        while let Some(work) = node.flow_sync_state_machine.poll_received_changes(|_| false) {
             assert_ne!(work.full_sync_tag, 0);
             assert!(work.steps_to_apply.iter().all(
-                |s| !matches!(s, SyncStep::RemoveStaleFlows(groups) if groups.iter().any(|g| *g != TEST_GROUP_ID))
+                |s| !matches!(s, FlowTableUpdateStep::RemoveStaleFlows(groups) if groups.iter().any(|g| *g != TEST_GROUP_ID))
             ));
             node.flow_table.apply_changes(&work, |_| TEST_GROUP_ID, |_| node.is_owner);
             for change in std::mem::take(&mut node.flow_table.unsent_changes) {
-                node.flow_exchange.push_change(change, SyncUrgency::Normal);
+                node.flow_sync_state_machine.push_change(change, SyncUrgency::Normal);
             }
-            node.flow_exchange.mark_changes_applied(work.peer, now);
+            node.flow_sync_state_machine.mark_changes_applied(work.peer, now);
         }
         let (me, session) = (i, node.encryption_session_id);
         let mut out = Vec::new();
-        while let Some(transmit) = node.flow_exchange.poll_transmit(now) {
+        while let Some(transmit) = node.flow_sync_state_machine.poll_transmit(now) {
             assert!(transmit.plaintext.len() <= MAX_PLAINTEXT_LEN);
             node.sent_bytes += (transmit.plaintext.len() + ENCRYPTION_OVERHEAD + 28) as u64;
             out.push(transmit);
@@ -199,7 +199,8 @@ impl FlowSyncSimulation {
                 self.run_node_until_idle(i);
             }
             let deadlines = self.nodes.iter().filter(|n| n.alive);
-            let deadline = deadlines.filter_map(|n| n.flow_exchange.next_deadline()).map(|at| at.0).min();
+            let deadline =
+                deadlines.filter_map(|n| n.flow_sync_state_machine.next_deadline()).map(|at| at.0).min();
             let arrival = self.datagrams_in_flight.keys().next().map(|(at, _)| *at);
             let next = [deadline, arrival].into_iter().flatten().min().unwrap_or(end).max(self.now + 1);
             if next >= end {
@@ -230,7 +231,7 @@ impl FlowSyncSimulation {
         // Comparing the associated data stands in for decryption.
         match kind {
             MessageKind::FlowReport if context == ack_report_associated_data(node.id) => {
-                node.flow_exchange.handle_ack_report(
+                node.flow_sync_state_machine.handle_ack_report(
                     session,
                     counter,
                     AckReport::decode(bytes).unwrap(),
@@ -240,14 +241,18 @@ impl FlowSyncSimulation {
             MessageKind::Flows
                 if context == flow_datagram_associated_data(node.id, node.encryption_session_id) =>
             {
-                node.flow_exchange.handle_data_datagram(session, DataDatagram::decode(bytes).unwrap(), now);
+                node.flow_sync_state_machine.handle_data_datagram(
+                    session,
+                    DataDatagram::decode(bytes).unwrap(),
+                    now,
+                );
             }
             _ => {}
         }
     }
 
     fn peer_status(&self, node: usize, peer: u64) -> PeerStatus {
-        let status = self.nodes[node].flow_exchange.peer_statuses(self.now_instant());
+        let status = self.nodes[node].flow_sync_state_machine.peer_statuses(self.now_instant());
         status.into_iter().find(|s| s.node == NodeId(peer)).unwrap()
     }
 
@@ -305,17 +310,17 @@ fn standby_receives_changes_within_milliseconds() {
 fn peer_that_rejoins_gets_a_full_sync() {
     let mut w = FlowSyncSimulation::new(4, 2);
     w.make_owner(0, 1);
-    w.nodes[0].flow_exchange.restart_full_sync();
+    w.nodes[0].flow_sync_state_machine.restart_full_sync();
     w.run_for_ms(100);
     w.add_flow(0, 1, 1);
-    w.nodes[0].flow_exchange.restart_full_sync();
+    w.nodes[0].flow_sync_state_machine.restart_full_sync();
     w.run_for_ms(1500);
     assert!(w.peer_status(0, 2).caught_up && w.peer_status(0, 2).full_sync_count > 1);
     let now = w.now_instant();
-    w.nodes[0].flow_exchange.set_peers([], now);
+    w.nodes[0].flow_sync_state_machine.set_peers([], now);
     w.run_for_ms(100);
     let now = w.now_instant();
-    w.nodes[0].flow_exchange.set_peers([NodeId(2)], now);
+    w.nodes[0].flow_sync_state_machine.set_peers([NodeId(2)], now);
     w.add_flow(0, 2, 1);
     w.run_for_ms(3000);
     assert!(w.tables_match() && w.peer_status(0, 2).caught_up);
@@ -353,20 +358,20 @@ fn restarted_owner_ignores_acks_for_its_previous_process() {
 fn previous_owner_cannot_remove_flows_sent_by_new_owner() {
     let mut w = FlowSyncSimulation::new(5, 3);
     let now = w.now_instant();
-    w.nodes.iter_mut().for_each(|n| n.flow_exchange.set_peers((1..=3).map(NodeId), now));
+    w.nodes.iter_mut().for_each(|n| n.flow_sync_state_machine.set_peers((1..=3).map(NodeId), now));
     w.make_owner(0, 1);
     (0..100).for_each(|n| w.add_flow(0, n, 1));
     w.run_for_ms(1500);
     w.make_owner(1, 2);
     // The first owner does not learn of the new owner.
     let now = w.now_instant();
-    w.nodes[0].flow_exchange.set_peers([NodeId(3)], now);
+    w.nodes[0].flow_sync_state_machine.set_peers([NodeId(3)], now);
     w.add_flow(1, 500, 2);
     w.remove_flow(1, 7);
     w.run_for_ms(1500);
     let right = all_flows(&w.nodes[1].flow_table);
     assert_eq!((right.len(), all_flows(&w.nodes[2].flow_table) == right), (100, true));
-    w.nodes[0].flow_exchange.restart_full_sync();
+    w.nodes[0].flow_sync_state_machine.restart_full_sync();
     w.run_for_ms(1500);
     w.remove_flow(0, 8);
     w.run_for_ms(200);
@@ -386,10 +391,10 @@ fn previous_owner_cannot_remove_flows_created_by_new_owner() {
     w.make_owner(1, 3);
     w.add_flow(1, 2, 1);
     let both = all_flows(&w.nodes[1].flow_table);
-    w.nodes[1].flow_exchange.set_owned_groups(Vec::new());
+    w.nodes[1].flow_sync_state_machine.set_owned_groups(Vec::new());
     w.nodes[1].is_owner = false;
     // The first node does not know yet that it has lost the group.
-    w.nodes[0].flow_exchange.restart_full_sync();
+    w.nodes[0].flow_sync_state_machine.restart_full_sync();
     w.run_for_ms(500);
     assert_eq!(all_flows(&w.nodes[1].flow_table), both);
 }
@@ -446,11 +451,13 @@ fn bytes_per_nat_flow(v6: bool, flows_per_ms: u16) -> f64 {
     for ms in 0..9000 {
         for n in (0..flows_per_ms).map(|i| ms * flows_per_ms + i) {
             if ms < 8000 {
-                w.nodes[0].flow_exchange.push_change(Change::Upsert(record(n)), SyncUrgency::Normal);
+                w.nodes[0]
+                    .flow_sync_state_machine
+                    .push_change(Change::Upsert(record(n)), SyncUrgency::Normal);
             }
             // Each flow lasts one second.
             if let Some(n) = n.checked_sub(1000 * flows_per_ms) {
-                w.nodes[0].flow_exchange.push_change(record(n).to_removal(), SyncUrgency::Normal);
+                w.nodes[0].flow_sync_state_machine.push_change(record(n).to_removal(), SyncUrgency::Normal);
             }
         }
         if ms == 8000 {
@@ -484,11 +491,13 @@ fn urgent_change_skips_the_normal_batching_delay() {
     w.make_owner(0, 1);
     w.run_for_ms(100);
     let soon = |w: &mut FlowSyncSimulation, n| {
-        w.nodes[0].flow_exchange.push_change(Change::Upsert(flow_record(n, 1)), SyncUrgency::Urgent);
+        w.nodes[0]
+            .flow_sync_state_machine
+            .push_change(Change::Upsert(flow_record(n, 1)), SyncUrgency::Urgent);
         w.run_node_until_idle(0);
     };
     let leaves = |w: &FlowSyncSimulation| {
-        w.nodes[0].flow_exchange.next_deadline().map(|at| at.duration_since(w.now_instant()))
+        w.nodes[0].flow_sync_state_machine.next_deadline().map(|at| at.duration_since(w.now_instant()))
     };
     soon(&mut w, 1);
     assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(1));
@@ -513,14 +522,14 @@ fn flow_update_is_deferred_until_its_tables_are_installed() {
     let mut w = FlowSyncSimulation::new(4, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);
-    w.nodes[0].flow_exchange.set_outgoing_tables_log_index(7);
+    w.nodes[0].flow_sync_state_machine.set_outgoing_tables_log_index(7);
     w.add_flow(0, 1, 1);
     w.run_for_ms(500);
     assert!(all_flows(&w.nodes[1].flow_table).is_empty());
     assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(1));
     assert!(
-        w.nodes[1].flow_exchange.has_changes_ready_to_apply(7)
-            && !w.nodes[1].flow_exchange.has_changes_ready_to_apply(6)
+        w.nodes[1].flow_sync_state_machine.has_changes_ready_to_apply(7)
+            && !w.nodes[1].flow_sync_state_machine.has_changes_ready_to_apply(6)
     );
     w.nodes[1].installed_tables_log_index = 7;
     w.run_for_ms(50);
@@ -535,7 +544,7 @@ fn changes_for_blocked_groups_are_deferred() {
     w.add_flow(0, 1, 1);
     w.run_for_ms(2);
     let now = w.now_instant();
-    let exchange = &mut w.nodes[1].flow_exchange;
+    let exchange = &mut w.nodes[1].flow_sync_state_machine;
     // Whether or not the datagram has arrived yet, no changes are returned while the group is
     // blocked.
     assert_eq!(exchange.poll_received_changes(|owned| owned.iter().all(|o| o.ownership_epoch == 2)), None);
@@ -587,10 +596,10 @@ fn dead_standby_does_not_block_barriers() {
     w.run_for_ms(100);
     w.nodes[1].alive = false;
     w.add_flow(0, 2, 1);
-    let moment = w.nodes[0].flow_exchange.create_barrier();
-    assert!(!w.nodes[0].flow_exchange.is_barrier_reached(&moment));
+    let moment = w.nodes[0].flow_sync_state_machine.create_barrier();
+    assert!(!w.nodes[0].flow_sync_state_machine.is_barrier_reached(&moment));
     w.run_for_ms(4000);
-    assert!(w.nodes[0].flow_exchange.is_barrier_reached(&moment));
+    assert!(w.nodes[0].flow_sync_state_machine.is_barrier_reached(&moment));
     assert!(!w.peer_status(0, 2).is_reachable && !w.peer_status(0, 2).caught_up);
     // No changes are queued for the dead standby.
     for n in 0..1000 {
@@ -625,12 +634,12 @@ fn sync_barrier_waits_for_earlier_flow_changes() {
     w.make_owner(0, 1);
     w.run_for_ms(100);
     w.add_flow(0, 1, 1);
-    let moment = w.nodes[0].flow_exchange.create_barrier();
-    assert!(!w.nodes[0].flow_exchange.is_barrier_reached(&moment));
+    let moment = w.nodes[0].flow_sync_state_machine.create_barrier();
+    assert!(!w.nodes[0].flow_sync_state_machine.is_barrier_reached(&moment));
     w.add_flow(0, 2, 1);
     // One round trip is enough: there is no batching delay.
     w.run_for_ms(3);
-    assert!(w.nodes[0].flow_exchange.is_barrier_reached(&moment));
+    assert!(w.nodes[0].flow_sync_state_machine.is_barrier_reached(&moment));
     assert!(w.nodes[1].flow_table.get(&flow_key(1)).is_some());
 }
 
@@ -672,7 +681,7 @@ fn both_standbys_receive_the_flows_of_the_owner() {
     let mut w = FlowSyncSimulation::new(11, 3);
     let now = w.now_instant();
     for node in &mut w.nodes {
-        node.flow_exchange.set_peers((1..=3).map(NodeId), now);
+        node.flow_sync_state_machine.set_peers((1..=3).map(NodeId), now);
     }
     w.make_owner(0, 1);
     for n in 0..1000 {
@@ -690,12 +699,12 @@ fn all_active_balancers_share_all_flows() {
     (w.loss_rate, w.jitter, w.duplicate_rate) = (0.1, 3 * NANOS_PER_MS, 0.1);
     let now = w.now_instant();
     for node in &mut w.nodes {
-        node.flow_exchange.set_peers((1..=4).map(NodeId), now);
+        node.flow_sync_state_machine.set_peers((1..=4).map(NodeId), now);
     }
     // An `all_active` group still has one owner, and the nodes may disagree on its current
     // ownership epoch.
     for (node, epoch) in [(0, 3), (1, 0), (2, 2), (3, 0)] {
-        w.join_all_active(node, epoch);
+        w.join_active_active_group(node, epoch);
     }
     for n in 0..400 {
         w.add_flow(usize::from(n % 4), n, 1);
@@ -714,20 +723,20 @@ fn all_active_balancers_share_all_flows() {
             node.id.0,
             node.flow_table.records().count()
         );
-        assert_eq!(node.flow_exchange.fully_synced_source_peers().count(), 3);
+        assert_eq!(node.flow_sync_state_machine.fully_synced_source_peers().count(), 3);
     }
     // A change of owner does not cause a full sync.
     let restarts = w.peer_status(1, 1).full_sync_count;
-    w.join_all_active(1, 4);
+    w.join_active_active_group(1, 4);
     w.run_for_ms(100);
     assert_eq!(w.peer_status(1, 1).full_sync_count, restarts);
     // A restarted node receives the flows of every other node.
     w.start_node(2);
-    assert_eq!(w.nodes[2].flow_exchange.fully_synced_source_peers().count(), 0);
-    w.join_all_active(2, 0);
+    assert_eq!(w.nodes[2].flow_sync_state_machine.fully_synced_source_peers().count(), 0);
+    w.join_active_active_group(2, 0);
     w.run_for_ms(2000);
     assert!(all_flows(&w.nodes[2].flow_table) == of_all && all_flows(&w.nodes[3].flow_table) == of_all);
-    assert_eq!(w.nodes[2].flow_exchange.fully_synced_source_peers().count(), 3);
+    assert_eq!(w.nodes[2].flow_sync_state_machine.fully_synced_source_peers().count(), 3);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -846,7 +855,7 @@ proptest! {
                     w.make_owner(owner, epoch);
                 }
                 SimulationStep::Switchover => {
-                    w.nodes[owner].flow_exchange.set_owned_groups(Vec::new());
+                    w.nodes[owner].flow_sync_state_machine.set_owned_groups(Vec::new());
                     w.nodes[owner].is_owner = false;
                     owner = 1 - owner;
                     epoch += 1;

@@ -34,7 +34,7 @@ pub(crate) const MAX_FLOW_SYNC_WAIT: Duration = Duration::from_secs(5);
 
 /// This node's forwarding state for all `all_active` groups.
 #[derive(Debug, Default)]
-pub(super) struct AllActiveGroups {
+pub(super) struct ActiveActiveGroups {
     /// Each `all_active` group, with the Raft log index at which this process first saw it.
     /// Forwarding tables from before that index do not contain the group.
     groups: BTreeMap<GroupId, u64>,
@@ -79,7 +79,7 @@ struct ForwardingDeadlines {
 
 /// The inputs that determine whether this node forwards for `all_active` groups.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ForwardingInputs {
+pub(super) struct ActiveActiveForwardingConditions {
     /// Whether this node is eligible to own a group and is not drained.
     pub(super) is_eligible: bool,
     /// Whether this node is shutting down or is no longer a member.
@@ -94,7 +94,7 @@ pub(super) struct ForwardingInputs {
     pub(super) installed_tables_log_index: u64,
 }
 
-impl AllActiveGroups {
+impl ActiveActiveGroups {
     /// Returns whether there are no `all_active` groups and no leftover leases for any.
     pub(super) fn has_no_groups_or_leases(&self) -> bool {
         self.groups.is_empty() && self.data_path_deadlines.is_empty()
@@ -157,7 +157,7 @@ impl AllActiveGroups {
     /// Updates the phase and each group's deadlines after time has passed or an input has changed.
     pub(super) fn refresh_lease_deadlines(
         &mut self,
-        inputs: &ForwardingInputs,
+        inputs: &ActiveActiveForwardingConditions,
         timing: &Timing,
         now: Instant,
     ) {
@@ -206,7 +206,7 @@ impl AllActiveGroups {
 
     fn next_forwarding_phase(
         &self,
-        inputs: &ForwardingInputs,
+        inputs: &ActiveActiveForwardingConditions,
         end: Instant,
         timing: &Timing,
         now: Instant,
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     const TEST_GROUP_ID: GroupId = GroupId(1);
-    const READY_TO_FORWARD_INPUTS: ForwardingInputs = ForwardingInputs {
+    const READY_TO_FORWARD_CONDITIONS: ActiveActiveForwardingConditions = ActiveActiveForwardingConditions {
         is_eligible: true,
         stepping_down: false,
         other_balancer_is_forwarding: true,
@@ -266,8 +266,8 @@ mod tests {
     /// Refreshes the leases at `now`. Returns the forwarding and routing deadlines in ms, or `None`
     /// if no lease was written.
     fn refresh_lease_at_ms(
-        a: &mut AllActiveGroups,
-        inputs: ForwardingInputs,
+        a: &mut ActiveActiveGroups,
+        inputs: ActiveActiveForwardingConditions,
         now: u64,
     ) -> Option<(u64, u64)> {
         a.refresh_lease_deadlines(&inputs, &Timing::default(), at_ms(now));
@@ -285,8 +285,8 @@ mod tests {
     /// Simulates a leader heartbeat every 20 ms until a lease is written. Returns the time of the
     /// write and the deadlines.
     fn run_until_lease_written(
-        a: &mut AllActiveGroups,
-        inputs: ForwardingInputs,
+        a: &mut ActiveActiveGroups,
+        inputs: ActiveActiveForwardingConditions,
         from: u64,
         to: u64,
     ) -> Option<(u64, (u64, u64))> {
@@ -296,8 +296,8 @@ mod tests {
         })
     }
 
-    fn groups_waiting_to_forward() -> AllActiveGroups {
-        let mut a = AllActiveGroups::default();
+    fn groups_waiting_to_forward() -> ActiveActiveGroups {
+        let mut a = ActiveActiveGroups::default();
         a.set_groups([TEST_GROUP_ID].into_iter(), 3);
         a
     }
@@ -305,10 +305,10 @@ mod tests {
     /// Returns the state of a node that forwards for an `all_active` group. The node's contact with
     /// the leader expires at 200 ms, and forwarding expires 2.72 s later. The routes are valid for
     /// 160 ms.
-    fn forwarding_groups() -> AllActiveGroups {
+    fn forwarding_groups() -> ActiveActiveGroups {
         let mut a = groups_waiting_to_forward();
         assert_eq!(
-            run_until_lease_written(&mut a, READY_TO_FORWARD_INPUTS, 0, 1000),
+            run_until_lease_written(&mut a, READY_TO_FORWARD_CONDITIONS, 0, 1000),
             Some((120, (2920, 280)))
         );
         assert!(a.is_forwarding() && a.holds_any_lease(at_ms(2919)) && !a.holds_any_lease(at_ms(2920)));
@@ -319,15 +319,18 @@ mod tests {
     fn forwarding_requires_leader_contact_tables_and_flows() {
         let mut a = groups_waiting_to_forward();
         assert_eq!(
-            refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 0),
+            refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 0),
             None,
             "no lease is expected without a leader"
         );
         for lacking in [
-            ForwardingInputs { installed_tables_log_index: 4, ..READY_TO_FORWARD_INPUTS },
-            ForwardingInputs { has_flows_of_all_balancers: false, ..READY_TO_FORWARD_INPUTS },
-            ForwardingInputs { is_eligible: false, ..READY_TO_FORWARD_INPUTS },
-            ForwardingInputs { stepping_down: true, ..READY_TO_FORWARD_INPUTS },
+            ActiveActiveForwardingConditions { installed_tables_log_index: 4, ..READY_TO_FORWARD_CONDITIONS },
+            ActiveActiveForwardingConditions {
+                has_flows_of_all_balancers: false,
+                ..READY_TO_FORWARD_CONDITIONS
+            },
+            ActiveActiveForwardingConditions { is_eligible: false, ..READY_TO_FORWARD_CONDITIONS },
+            ActiveActiveForwardingConditions { stepping_down: true, ..READY_TO_FORWARD_CONDITIONS },
         ] {
             assert_eq!(
                 run_until_lease_written(&mut groups_waiting_to_forward(), lacking, 0, 1000),
@@ -336,7 +339,8 @@ mod tests {
             );
         }
         assert!(
-            !a.is_forwarding() && run_until_lease_written(&mut a, READY_TO_FORWARD_INPUTS, 0, 1000).is_some()
+            !a.is_forwarding()
+                && run_until_lease_written(&mut a, READY_TO_FORWARD_CONDITIONS, 0, 1000).is_some()
         );
     }
 
@@ -346,7 +350,10 @@ mod tests {
         assert_eq!(
             run_until_lease_written(
                 &mut a,
-                ForwardingInputs { installed_tables_log_index: 4, ..READY_TO_FORWARD_INPUTS },
+                ActiveActiveForwardingConditions {
+                    installed_tables_log_index: 4,
+                    ..READY_TO_FORWARD_CONDITIONS
+                },
                 0,
                 200
             ),
@@ -355,7 +362,7 @@ mod tests {
         assert!(
             run_until_lease_written(
                 &mut a,
-                ForwardingInputs { newest_applied_index: 9, ..READY_TO_FORWARD_INPUTS },
+                ActiveActiveForwardingConditions { newest_applied_index: 9, ..READY_TO_FORWARD_CONDITIONS },
                 220,
                 220
             )
@@ -367,7 +374,10 @@ mod tests {
     fn wait_for_missing_flows_times_out() {
         let began = run_until_lease_written(
             &mut groups_waiting_to_forward(),
-            ForwardingInputs { has_flows_of_all_balancers: false, ..READY_TO_FORWARD_INPUTS },
+            ActiveActiveForwardingConditions {
+                has_flows_of_all_balancers: false,
+                ..READY_TO_FORWARD_CONDITIONS
+            },
             0,
             9000,
         );
@@ -377,15 +387,15 @@ mod tests {
     #[test]
     fn a_lease_outlasts_an_election_and_ends_without_a_leader() {
         let mut a = forwarding_groups();
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 2900), Some((2920, 2920)));
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 2919), None);
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 2920), Some((0, 0)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 2900), Some((2920, 2920)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 2919), None);
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 2920), Some((0, 0)));
         assert!(!a.is_forwarding());
         // When a leader is back, the node must first install the changes that it missed.
         assert_eq!(
             run_until_lease_written(
                 &mut a,
-                ForwardingInputs { newest_applied_index: 7, ..READY_TO_FORWARD_INPUTS },
+                ActiveActiveForwardingConditions { newest_applied_index: 7, ..READY_TO_FORWARD_CONDITIONS },
                 9000,
                 9500
             ),
@@ -394,10 +404,10 @@ mod tests {
         assert!(
             run_until_lease_written(
                 &mut a,
-                ForwardingInputs {
+                ActiveActiveForwardingConditions {
                     newest_applied_index: 7,
                     installed_tables_log_index: 7,
-                    ..READY_TO_FORWARD_INPUTS
+                    ..READY_TO_FORWARD_CONDITIONS
                 },
                 9520,
                 9520
@@ -409,16 +419,16 @@ mod tests {
     #[test]
     fn routes_are_renewed_every_heartbeat_interval() {
         let mut a = forwarding_groups();
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 130), None);
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 140), Some((2920, 300)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 130), None);
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 140), Some((2920, 300)));
         // Routes are also renewed after the process has stalled.
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 500), Some((2920, 660)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 500), Some((2920, 660)));
     }
 
     #[test]
     fn shutdown_withdraws_routes_before_forwarding_stops() {
         let mut a = forwarding_groups();
-        let stops = ForwardingInputs { stepping_down: true, ..READY_TO_FORWARD_INPUTS };
+        let stops = ActiveActiveForwardingConditions { stepping_down: true, ..READY_TO_FORWARD_CONDITIONS };
         assert_eq!(refresh_lease_at_ms(&mut a, stops, 140), Some((1140, 0)));
         assert_eq!(run_until_lease_written(&mut a, stops, 160, 1120), None);
         assert!(!a.is_forwarding() && a.holds_any_lease(at_ms(1139)));
@@ -431,10 +441,10 @@ mod tests {
         assert!(
             refresh_lease_at_ms(
                 &mut a,
-                ForwardingInputs {
+                ActiveActiveForwardingConditions {
                     is_eligible: false,
                     other_balancer_is_forwarding: false,
-                    ..READY_TO_FORWARD_INPUTS
+                    ..READY_TO_FORWARD_CONDITIONS
                 },
                 140
             )
@@ -444,23 +454,23 @@ mod tests {
         assert_eq!(
             refresh_lease_at_ms(
                 &mut a,
-                ForwardingInputs { is_eligible: false, ..READY_TO_FORWARD_INPUTS },
+                ActiveActiveForwardingConditions { is_eligible: false, ..READY_TO_FORWARD_CONDITIONS },
                 160
             ),
             Some((1160, 0))
         );
         // A node that recovers within the grace period has missed nothing and resumes immediately.
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 170), Some((2920, 330)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 170), Some((2920, 330)));
     }
 
     #[test]
     fn pause_or_group_removal_stops_forwarding_immediately() {
         let mut a = forwarding_groups();
         a.stop_forwarding();
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 140), Some((0, 0)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 140), Some((0, 0)));
         let mut a = forwarding_groups();
         a.set_groups([].into_iter(), 6);
-        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 140), Some((0, 0)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_CONDITIONS, 140), Some((0, 0)));
         assert!(a.has_no_groups_or_leases());
     }
 }

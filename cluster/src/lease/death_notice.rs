@@ -91,7 +91,7 @@ impl DeathNotice {
 
 /// Keeps the message that will announce the exit of this process (its death notice) up to date.
 #[derive(Debug, Default)]
-pub(super) struct ExitNoticePublisher {
+pub(super) struct DeathNoticePublisher {
     /// The death notice that was most recently published to shared memory.
     published_notice: Option<PreparedDeathNotice>,
     /// The latest expiry time of the leases that this process has granted to other nodes. The time
@@ -99,7 +99,7 @@ pub(super) struct ExitNoticePublisher {
     granted_leases_expire_at: Instant,
 }
 
-impl ExitNoticePublisher {
+impl DeathNoticePublisher {
     /// Returns the death notice that is in shared memory, or `None` if none has been published yet.
     pub(super) fn published_notice(&self) -> Option<&PreparedDeathNotice> {
         self.published_notice.as_ref()

@@ -95,7 +95,7 @@ pub struct Heartbeat {
     pub groups_with_synced_flows: Vec<GroupId>,
     /// The ID of the sender's log history (timeline), which changes in standalone mode; see
     /// [`crate::pair`].
-    pub log_timeline_id: u64,
+    pub raft_log_history_id: u64,
     /// Echoes the receiver's newest heartbeat if the two nodes' Raft logs have diverged in
     /// standalone mode. The echo proves that the receiver's heartbeats reach the sender. A node
     /// discards its log only after it has this proof.
@@ -109,7 +109,7 @@ pub struct Heartbeat {
     /// disk restored from a backup.
     pub receiver_process_and_store_ids: Option<ReceiverProcessAndStoreIds>,
     /// Whether the sender forwards for `all_active` groups.
-    pub forwards_all_active: bool,
+    pub is_forwarding_active_active: bool,
 }
 
 /// The acknowledgement of a leader's heartbeat.
@@ -284,7 +284,7 @@ impl Heartbeat {
                 nodes: nodes.iter().take(MAX_SYNCED_STANDBYS).map(|n| n.0).collect(),
             }),
             told: self.groups_with_synced_flows.iter().take(MAX_GROUPS_PER_LIST).map(|g| g.0).collect(),
-            line: self.log_timeline_id,
+            line: self.raft_log_history_id,
             met: self.diverged_log_heartbeat_ack.map(|e| wire::Echo {
                 instance: e.instance_id,
                 sent_ns: e.sent_at.0,
@@ -299,7 +299,7 @@ impl Heartbeat {
                 stored: k.store_write_count,
                 removed: k.is_removed,
             }),
-            active: self.forwards_all_active,
+            active: self.is_forwarding_active_active,
         }
     }
 
@@ -379,7 +379,7 @@ impl Heartbeat {
                 .followers
                 .map(|f| f.nodes.into_iter().take(MAX_SYNCED_STANDBYS).map(NodeId).collect()),
             groups_with_synced_flows: w.told.into_iter().take(MAX_GROUPS_PER_LIST).map(GroupId).collect(),
-            log_timeline_id: w.line,
+            raft_log_history_id: w.line,
             diverged_log_heartbeat_ack: w.met.map(|e| HeartbeatAck {
                 instance_id: e.instance,
                 sent_at: Instant(e.sent_ns),
@@ -396,7 +396,7 @@ impl Heartbeat {
                 store_write_count: k.stored,
                 is_removed: k.removed,
             }),
-            forwards_all_active: w.active,
+            is_forwarding_active_active: w.active,
         })
     }
 }
@@ -455,7 +455,7 @@ mod tests {
             failing_signals: [ReadinessSignal::Backends].into_iter().collect(),
             unready_signals: ReadinessSignal::ALL.into_iter().collect(),
             routes_withdrawn: true,
-            has_failed_trial: true,
+            failed_last_ownership_attempt: true,
         };
         Heartbeat {
             from: RaftId::new(NodeId(7), u64::MAX),
@@ -501,7 +501,7 @@ mod tests {
             held_leases: owned.iter().take(ownerships / 2).map(|&o| (o, Duration::from_millis(60))).collect(),
             synced_standbys: Some(vec![NodeId(65_535); 15]),
             groups_with_synced_flows: Vec::new(),
-            log_timeline_id: 1 << 20,
+            raft_log_history_id: 1 << 20,
             diverged_log_heartbeat_ack: Some(HeartbeatAck {
                 instance_id: u64::MAX,
                 sent_at: Instant(u64::MAX),
@@ -516,7 +516,7 @@ mod tests {
                 store_write_count: 1 << 40,
                 is_removed: true,
             }),
-            forwards_all_active: true,
+            is_forwarding_active_active: true,
             health_check_results: (0..observations)
                 .map(|i| HealthObservation {
                     backend: BackendId(i as u32),

@@ -137,7 +137,7 @@ impl LocalGroupLeases {
     }
 
     /// Forgets all granted leases and released groups when this node discards its log history.
-    pub(super) fn clear_grants_and_releases(&mut self) {
+    pub(super) fn forget_granted_and_released_leases(&mut self) {
         self.last_restored_index = 0;
         self.lease_grants.clear();
         self.released_ownership_epochs.clear();
@@ -280,7 +280,7 @@ impl LocalGroupLeases {
 
     /// Returns whether this node still forwards for a group whose addresses the network has not
     /// moved yet.
-    pub(super) fn awaits_address_move(&self, now: Instant) -> bool {
+    pub(super) fn is_forwarding_until_vips_move(&self, now: Instant) -> bool {
         self.grace_periods
             .iter()
             .any(|(group, (_, limit))| *limit > now && self.groups_awaiting_vip_move.contains(group))

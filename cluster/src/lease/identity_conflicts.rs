@@ -117,7 +117,7 @@ impl IdentityConflicts {
 
     /// Returns the last known process and Raft store of a peer, for the next heartbeat to that
     /// peer. `newest` is the peer's latest heartbeat, and `voters` is the number of voters.
-    pub(super) fn receiver_record_for(
+    pub(super) fn known_process_and_store_ids(
         &self,
         newest: &Heartbeat,
         removed: bool,
@@ -321,7 +321,7 @@ mod tests {
         at_ms, drain_outputs, heartbeat_from, leader_heartbeat, leader_node, receive_heartbeat, test_node,
         test_raft_id,
     };
-    use super::super::{HeartbeatIgnoreReason, LeaseCore, Output};
+    use super::super::{HeartbeatIgnoreReason, LeaseStateMachine, Output};
     use super::*;
     use crate::state::formats;
 
@@ -334,7 +334,12 @@ mod tests {
         is_removed: false,
     };
 
-    fn receive_identity_from_peer(p: &mut LeaseCore, by: u64, known: ReceiverProcessAndStoreIds, ms: u64) {
+    fn receive_identity_from_peer(
+        p: &mut LeaseStateMachine,
+        by: u64,
+        known: ReceiverProcessAndStoreIds,
+        ms: u64,
+    ) {
         receive_heartbeat(
             p,
             Heartbeat { receiver_process_and_store_ids: Some(known), ..heartbeat_from(by, at_ms(ms)) },
@@ -343,7 +348,7 @@ mod tests {
     }
 
     /// Returns node 1 with ten writes in its store, one second after startup.
-    fn restored_node() -> LeaseCore {
+    fn restored_node() -> LeaseStateMachine {
         let mut p = test_node(1);
         p.set_store_write_count_at_startup(10);
         p.set_voters((1..=3).map(test_raft_id).collect());
@@ -393,10 +398,10 @@ mod tests {
             1000,
         );
         assert!(p.is_barred_from_voting() && !p.may_vote(at_ms(5000)));
-        assert_eq!(p.winning_node_and_timeline(), None, "the store must be kept until there is a leader");
+        assert_eq!(p.winning_node_and_log_history(), None, "the store must be kept until there is a leader");
         assert_eq!(p.warnings()[0], Warning::StoreOutdated { node_id: 3 });
         receive_heartbeat(&mut p, leader_heartbeat(2, 9, at_ms(1010)), at_ms(1010));
-        assert_eq!(p.winning_node_and_timeline(), Some((NodeId(2), 0)));
+        assert_eq!(p.winning_node_and_log_history(), Some((NodeId(2), 0)));
         // A higher write count for a different store is not a conflict.
         let mut p = restored_node();
         receive_identity_from_peer(
@@ -522,8 +527,8 @@ mod tests {
             receive_heartbeat(&mut p, heartbeat_from(2, at_ms(ms)), at_ms(ms));
         }
         assert!(
-            p.receiver_record_for(NodeId(2)).unwrap().is_removed
-                && !p.receiver_record_for(NodeId(3)).unwrap().is_removed
+            p.known_process_and_store_ids(NodeId(2)).unwrap().is_removed
+                && !p.known_process_and_store_ids(NodeId(3)).unwrap().is_removed
         );
 
         let mut removed = restored_node();

@@ -9,8 +9,8 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, Health, NodeId};
 
-use super::all_active::{AllActiveGroups, ForwardingInputs};
-use super::death_notice::{DeathNotice, ExitNoticePublisher, PreparedDeathNotice};
+use super::all_active::{ActiveActiveForwardingConditions, ActiveActiveGroups};
+use super::death_notice::{DeathNotice, DeathNoticePublisher, PreparedDeathNotice};
 use super::follower::{FollowerState, LeaderProcess};
 use super::health_results::HealthCheckResults;
 use super::heartbeat::{
@@ -26,7 +26,7 @@ use super::output::{Outbox, Output};
 use super::pause::PauseDetector;
 use super::peers::{Peer, PeerTable, PeerView};
 use super::rejected_peers::{DecryptFailure, LocalClusterStatus, RejectedPeers};
-use super::timeline::{DivergedLogAction, LogTimelineTracker};
+use super::timeline::{DivergedLogAction, LogDivergenceTracker};
 use crate::api::{HealthObservation, LeaseUpdate, SelfHealth};
 use crate::config::Config;
 use crate::ownership::GroupOwnership;
@@ -59,7 +59,7 @@ pub enum HeartbeatIgnoreReason {
 /// The state machine for heartbeats, leases and promises. The [module documentation](super) gives
 /// its safety argument.
 #[derive(Debug)]
-pub struct LeaseCore {
+pub struct LeaseStateMachine {
     timing: Timing,
     local_node: LocalNode,
     /// The latest time that any caller has passed in.
@@ -73,19 +73,19 @@ pub struct LeaseCore {
     /// The voters in the Raft configuration that this node has applied.
     voters: Vec<RaftId>,
     local_group_leases: LocalGroupLeases,
-    all_active_groups: AllActiveGroups,
+    all_active_groups: ActiveActiveGroups,
     peers: PeerTable,
     rejected_peers: RejectedPeers,
-    log_timeline_tracker: LogTimelineTracker,
+    log_divergence_tracker: LogDivergenceTracker,
     pub(super) identity_conflicts: IdentityConflicts,
     liveness: Liveness,
     pause_detector: PauseDetector,
     health_check_results: HealthCheckResults,
-    own_death_notice: ExitNoticePublisher,
+    own_death_notice: DeathNoticePublisher,
     pub(super) outbox: Outbox,
 }
 
-impl LeaseCore {
+impl LeaseStateMachine {
     /// Creates the state machine for a node that has just started. `term` is the highest term in
     /// its store, and `stored_through` is the index of its last log entry.
     pub(crate) fn new(
@@ -95,11 +95,11 @@ impl LeaseCore {
         term: u64,
         stored_through: u64,
         now: Instant,
-    ) -> LeaseCore {
+    ) -> LeaseStateMachine {
         let timing = config.timing;
         let mut peers = PeerTable::new(peer_unreachable_timeout(&timing));
         config.peers.iter().for_each(|p| peers.add_permanent_heartbeat_recipient(p.id, p.address));
-        LeaseCore {
+        LeaseStateMachine {
             timing,
             local_node: LocalNode::new(config, me, cluster),
             now,
@@ -113,22 +113,22 @@ impl LeaseCore {
                 timing.handover_grace_period,
                 stored_through,
             ),
-            all_active_groups: AllActiveGroups::default(),
+            all_active_groups: ActiveActiveGroups::default(),
             peers,
             rejected_peers: RejectedPeers::default(),
-            log_timeline_tracker: LogTimelineTracker::default(),
+            log_divergence_tracker: LogDivergenceTracker::default(),
             identity_conflicts: IdentityConflicts::default(),
             liveness: Liveness::new(now),
             pause_detector: PauseDetector::default(),
             health_check_results: HealthCheckResults::default(),
-            own_death_notice: ExitNoticePublisher::default(),
+            own_death_notice: DeathNoticePublisher::default(),
             outbox: Outbox::default(),
         }
     }
 }
 
 /// Inputs and outputs of the heartbeat thread.
-impl LeaseCore {
+impl LeaseStateMachine {
     /// Processes a heartbeat that arrived from `source`.
     ///
     /// # Errors
@@ -169,7 +169,7 @@ impl LeaseCore {
     }
 
     /// Records that the caller is waking the Raft thread to run
-    /// [`crate::core::RaftCore::handle_timeout`]. A follower then skips its next periodic
+    /// [`crate::core::RaftStateMachine::handle_timeout`]. A follower then skips its next periodic
     /// [`Output::WakeRaftThread`].
     pub fn record_raft_thread_wakeup(&mut self) {
         self.raft_thread_was_woken = true;
@@ -213,7 +213,7 @@ impl LeaseCore {
     /// Returns the node to diagnose after a heartbeat from `source` failed to decrypt. This is the
     /// node configured at that address. Returns `None` if that node also sends valid heartbeats or
     /// was diagnosed recently.
-    pub fn peer_to_diagnose_decrypt_failure(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
+    pub fn peer_needing_decrypt_diagnosis(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
         self.peers
             .find_unreachable_by_address(source, now)
             .filter(|node| self.rejected_peers.should_diagnose_decrypt_failure(*node, now))
@@ -261,7 +261,7 @@ impl LeaseCore {
         }
     }
 
-    /// Returns whether [`LeaseCore::poll_output`] has work to do.
+    /// Returns whether [`LeaseStateMachine::poll_output`] has work to do.
     pub(crate) fn has_output(&self) -> bool {
         self.all_active_groups.has_group_needing_lease_write()
             || !self.outbox.queue.is_empty()
@@ -280,7 +280,7 @@ impl LeaseCore {
         self.outbox.has_urgent_output(self.now)
     }
 
-    /// Returns the latest time at which [`LeaseCore::handle_timeout`] must be called.
+    /// Returns the latest time at which [`LeaseStateMachine::handle_timeout`] must be called.
     pub fn next_deadline(&self) -> Instant {
         self.next_heartbeat_at
     }
@@ -298,7 +298,7 @@ impl LeaseCore {
 }
 
 /// Status reports from this node's data path, health checks and tasks.
-impl LeaseCore {
+impl LeaseStateMachine {
     /// Records that the data path has installed the forwarding tables for log index `index`.
     pub fn set_installed_tables_log_index(&mut self, index: u64, now: Instant) {
         self.advance_clock(now);
@@ -374,7 +374,7 @@ impl LeaseCore {
 }
 
 /// Reports from the Raft thread about the replicated state, the membership and the store.
-impl LeaseCore {
+impl LeaseStateMachine {
     /// Records that the Raft thread is running. Returns whether this node is the leader.
     pub(crate) fn record_raft_progress(&mut self, now: Instant) -> bool {
         self.liveness.record_raft_progress(now);
@@ -428,7 +428,7 @@ impl LeaseCore {
 
     /// Sets the `all_active` groups and the drained balancers from the replicated state at log
     /// index `applied`.
-    pub(crate) fn set_all_active_groups(
+    pub(crate) fn set_active_active_groups(
         &mut self,
         groups: impl Iterator<Item = GroupId>,
         drained: &[NodeId],
@@ -438,7 +438,7 @@ impl LeaseCore {
         if self.all_active_groups.drained_nodes != drained {
             self.all_active_groups.drained_nodes = drained.to_vec();
         }
-        self.refresh_all_active_leases();
+        self.refresh_active_active_leases();
     }
 
     /// Sets the ids of the members in the locally applied state.
@@ -486,17 +486,17 @@ impl LeaseCore {
 
     /// Sets the ID of this node's Raft log history. Call this after a node with an empty store has
     /// installed a snapshot.
-    pub(crate) fn set_timeline(&mut self, timeline: u64) {
-        self.log_timeline_tracker.own_log_history_id = timeline;
+    pub(crate) fn set_log_history_id(&mut self, timeline: u64) {
+        self.log_divergence_tracker.own_log_history_id = timeline;
     }
 
     /// Starts a new log history (timeline) under a new Raft id when this node enters standalone
     /// mode.
-    pub(crate) fn begin_standalone_timeline(&mut self, me: RaftId, timeline: u64, now: Instant) {
+    pub(crate) fn activate_standalone_log_history(&mut self, me: RaftId, timeline: u64, now: Instant) {
         self.advance_clock(now);
         self.stop_leading();
         self.local_node.raft_id = me;
-        self.log_timeline_tracker.own_log_history_id = timeline;
+        self.log_divergence_tracker.own_log_history_id = timeline;
         self.follower_state.leader = None;
         self.peers.clear_acknowledgements();
         self.peers.schedule_heartbeats();
@@ -515,7 +515,7 @@ impl LeaseCore {
         self.voters.clear();
         self.liveness.reset_log_indexes();
         self.health_check_results.clear_replicated_states();
-        self.log_timeline_tracker = LogTimelineTracker::default();
+        self.log_divergence_tracker = LogDivergenceTracker::default();
         self.peers.clear_acknowledgements();
         self.peers.iter_mut().for_each(|p| p.last_heartbeat = None);
         self.peers.schedule_heartbeats();
@@ -523,18 +523,18 @@ impl LeaseCore {
 }
 
 /// Voting and leadership.
-impl LeaseCore {
+impl LeaseStateMachine {
     /// Returns whether this node may vote or campaign at `now`.
     ///
     /// Safety (promise rule): this is false as long as a leader lease may depend on this node's
     /// acknowledgements, and while the node may have forgotten earlier promises.
     pub fn may_vote(&self, now: Instant) -> bool {
         now >= self.no_vote_period_ends_at()
-            && self.winning_node_and_timeline().is_none()
+            && self.winning_node_and_log_history().is_none()
             && !self.is_barred_from_voting()
     }
 
-    /// Returns the earliest time at which [`LeaseCore::may_vote`] can be true.
+    /// Returns the earliest time at which [`LeaseStateMachine::may_vote`] can be true.
     pub fn no_vote_period_ends_at(&self) -> Instant {
         self.follower_state.may_vote_at(self.timing.min_election_timeout).max(self.lease_expires_at())
     }
@@ -543,7 +543,7 @@ impl LeaseCore {
     /// thread calls this whenever it enters a term, by voting or otherwise.
     ///
     /// Safety (promise rule): the caller must hold the lock from its check of
-    /// [`LeaseCore::may_vote`] until this call. Otherwise the heartbeat thread could renew the
+    /// [`LeaseStateMachine::may_vote`] until this call. Otherwise the heartbeat thread could renew the
     /// old leader's lease in between.
     pub fn reject_leaders_below_term(&mut self, term: u64) {
         if self.leader_state.as_ref().is_some_and(|l| l.term < term) {
@@ -624,7 +624,7 @@ impl LeaseCore {
     pub(crate) fn finalize_leadership_transfer_target(&mut self, target: NodeId, now: Instant) -> bool {
         self.advance_clock(now);
         let answers = self.local_group_leases.held_leases(self.now).next().is_some()
-            || !self.outbox.all_leases_written();
+            || !self.outbox.all_lease_updates_applied();
         let Some(l) = &mut self.leader_state else { return false };
         if SafetyRule::RetireFirst.is_disabled() {
             return true;
@@ -662,7 +662,7 @@ impl LeaseCore {
     /// Returns whether the group can be reassigned, because its owner has released it or the last
     /// grant has expired. Always returns `false` on a node that is not the leader.
     ///
-    /// Safety (release rule): call [`LeaseCore::revoke_group_lease`] first, so that no new grant follows
+    /// Safety (release rule): call [`LeaseStateMachine::revoke_group_lease`] first, so that no new grant follows
     /// this check. Only a release by the process that received the grant counts. Grants of earlier
     /// terms to other nodes expired before this leader was elected.
     pub(crate) fn can_reassign_group(&self, o: GroupOwnership, now: Instant) -> bool {
@@ -672,7 +672,9 @@ impl LeaseCore {
         }
         // Do not reassign the group while this node's own data path may still hold a lease for the
         // group. That lease may date from before a leadership transfer.
-        if self.local_group_leases.answers_arp_for_group(o.group, now) || !self.outbox.all_leases_written() {
+        if self.local_group_leases.answers_arp_for_group(o.group, now)
+            || !self.outbox.all_lease_updates_applied()
+        {
             return false;
         }
         l.last_lease_grant(o.group).is_none_or(|g| {
@@ -698,7 +700,7 @@ impl LeaseCore {
 }
 
 /// Accessors.
-impl LeaseCore {
+impl LeaseStateMachine {
     /// Returns this node's Raft id.
     pub fn raft_id(&self) -> RaftId {
         self.local_node.raft_id
@@ -785,7 +787,7 @@ impl LeaseCore {
     /// Returns when the newest heartbeat of `node` arrived, even if that node's Raft log has
     /// diverged in standalone mode.
     pub(crate) fn last_heartbeat_at(&self, node: NodeId) -> Option<Instant> {
-        self.log_timeline_tracker
+        self.log_divergence_tracker
             .last_heard_at(node)
             .max(self.peers.last_heartbeat(node).map(|h| h.received_at))
     }
@@ -843,7 +845,7 @@ impl LeaseCore {
     }
 
     /// Returns whether this node forwards for `all_active` groups.
-    pub fn forwards_all_active(&self) -> bool {
+    pub fn is_forwarding_active_active(&self) -> bool {
         self.all_active_groups.is_forwarding()
     }
 
@@ -854,15 +856,15 @@ impl LeaseCore {
 
     /// Returns whether this node still forwards for a group whose addresses the network has not
     /// moved to the new owner yet.
-    pub fn awaits_address_move(&self, now: Instant) -> bool {
-        self.local_group_leases.awaits_address_move(now)
+    pub fn is_forwarding_until_vips_move(&self, now: Instant) -> bool {
+        self.local_group_leases.is_forwarding_until_vips_move(now)
     }
 
     /// Returns the node whose Raft log will replace this node's diverged log, together with the ID
     /// of the winning log history. During the replacement, this node holds no leases and waits for
     /// the Raft thread to reset the store.
-    pub(crate) fn winning_node_and_timeline(&self) -> Option<(NodeId, u64)> {
-        self.log_timeline_tracker.winning_node_and_timeline()
+    pub(crate) fn winning_node_and_log_history(&self) -> Option<(NodeId, u64)> {
+        self.log_divergence_tracker.winning_node_and_log_history()
     }
 
     /// Returns whether this node is shutting down.
@@ -982,7 +984,7 @@ impl LeaseCore {
 }
 
 /// Processing of received heartbeats.
-impl LeaseCore {
+impl LeaseStateMachine {
     fn process_heartbeat(
         &mut self,
         source: SocketAddr,
@@ -1005,8 +1007,8 @@ impl LeaseCore {
         if self.pause_detector.observe_heartbeat(&beat, process, self.now, &self.timing) {
             self.end_all_leases();
         }
-        if has_cluster && beat.log_timeline_id != self.log_timeline_tracker.own_log_history_id {
-            self.handle_other_timeline(node, &beat);
+        if has_cluster && beat.raft_log_history_id != self.log_divergence_tracker.own_log_history_id {
+            self.handle_diverged_peer_heartbeat(node, &beat);
             return Err(HeartbeatIgnoreReason::OtherTimeline);
         }
         // Safety (timing rule): a voter's promise not to vote outlasts the leader's lease only if
@@ -1019,7 +1021,7 @@ impl LeaseCore {
         if !self.peers.ensure_capacity_for_peer(node, self.now) {
             return Err(HeartbeatIgnoreReason::PeerTableFull);
         }
-        if self.log_timeline_tracker.clear_peer_log_divergence(node) {
+        if self.log_divergence_tracker.clear_peer_log_divergence(node) {
             // Announce this node's addresses again, because the sender may have announced them
             // while the two nodes' Raft logs were diverged.
             self.local_group_leases.reannounce_vips(self.now, &mut self.outbox.queue);
@@ -1149,7 +1151,7 @@ impl LeaseCore {
                 // and its own are ignored.
                 let answer = Heartbeat {
                     is_reply: true,
-                    receiver_process_and_store_ids: self.receiver_record_for(node),
+                    receiver_process_and_store_ids: self.known_process_and_store_ids(node),
                     ..self.heartbeat_with_common_fields()
                 };
                 self.outbox.queue.push_back(Output::SendHeartbeat {
@@ -1184,8 +1186,8 @@ impl LeaseCore {
             && self.is_store_outdated()
             && is_accepted_process
             && self
-                .log_timeline_tracker
-                .start_adopting_peer_log(node, self.log_timeline_tracker.own_log_history_id)
+                .log_divergence_tracker
+                .start_adopting_peer_log(node, self.log_divergence_tracker.own_log_history_id)
         {
             // The leader has the entries that this store lacks. The Raft thread now empties the
             // store and rejoins the cluster. It handles a diverged log history in the same way.
@@ -1196,13 +1198,13 @@ impl LeaseCore {
 
     /// Processes a heartbeat from a node in this cluster that has a different log history
     /// (timeline). The two histories diverged in standalone mode.
-    fn handle_other_timeline(&mut self, node: NodeId, beat: &Heartbeat) {
+    fn handle_diverged_peer_heartbeat(&mut self, node: NodeId, beat: &Heartbeat) {
         let echoes_this_process = beat.diverged_log_heartbeat_ack.is_some_and(|m| {
             m.instance_id == self.local_node.instance_id
                 && (self.follower_state.started_at..=self.now).contains(&m.sent_at)
         });
         let Some(meeting) =
-            self.log_timeline_tracker.handle_other_timeline(beat, echoes_this_process, self.now)
+            self.log_divergence_tracker.handle_diverged_peer_heartbeat(beat, echoes_this_process, self.now)
         else {
             return;
         };
@@ -1226,7 +1228,7 @@ impl LeaseCore {
 }
 
 /// Composition of outgoing heartbeats.
-impl LeaseCore {
+impl LeaseStateMachine {
     pub(super) fn compose_heartbeat(&mut self, to: NodeId) -> Output {
         let assigned = self.local_group_leases.groups_assigned_to(to);
         let peer = self.peers.get_mut(to).expect("heartbeats are only scheduled for known peers");
@@ -1240,8 +1242,8 @@ impl LeaseCore {
             leader_contact_deadline: granted.contact_deadline,
             lease_grants: granted.grants,
             lease_release_requests: granted.release_requests,
-            diverged_log_heartbeat_ack: self.log_timeline_tracker.heartbeat_ack_for(to),
-            receiver_process_and_store_ids: self.receiver_record_for(to),
+            diverged_log_heartbeat_ack: self.log_divergence_tracker.heartbeat_ack_for(to),
+            receiver_process_and_store_ids: self.known_process_and_store_ids(to),
             ..self.heartbeat_with_common_fields()
         };
         let is_barred = self.is_barred_from_voting();
@@ -1277,11 +1279,11 @@ impl LeaseCore {
 
     /// Returns the last known process and Raft store of `node`, for the next heartbeat to that
     /// node.
-    pub(super) fn receiver_record_for(&self, node: NodeId) -> Option<ReceiverProcessAndStoreIds> {
+    pub(super) fn known_process_and_store_ids(&self, node: NodeId) -> Option<ReceiverProcessAndStoreIds> {
         // A leader may not know all members until the first entry of its term is applied.
         let certain = self.leader_state.as_ref().is_some_and(|l| l.first_entry_applied);
         let removed = certain && !self.peers.is_member(node);
-        self.identity_conflicts.receiver_record_for(
+        self.identity_conflicts.known_process_and_store_ids(
             &self.peers.last_heartbeat(node)?.heartbeat,
             removed,
             self.voters.len(),
@@ -1323,18 +1325,18 @@ impl LeaseCore {
             // A leader omits the list of groups whose flows it has. No other node reads that list,
             // and the heartbeat may need the space for lease grants.
             groups_with_synced_flows: self.groups_with_synced_flows().filter(|_| !leads).collect(),
-            log_timeline_id: self.log_timeline_tracker.own_log_history_id,
+            raft_log_history_id: self.log_divergence_tracker.own_log_history_id,
             diverged_log_heartbeat_ack: None,
             max_format_version: formats::NEWEST_REPLICATION_FORMAT,
             store_write_count: self.identity_conflicts.store_write_count(),
             receiver_process_and_store_ids: None,
-            forwards_all_active: self.all_active_groups.is_forwarding(),
+            is_forwarding_active_active: self.all_active_groups.is_forwarding(),
         }
     }
 }
 
 /// Shared helpers.
-impl LeaseCore {
+impl LeaseStateMachine {
     pub(super) fn advance_clock(&mut self, now: Instant) {
         self.now = self.now.max(now);
     }
@@ -1376,11 +1378,11 @@ impl LeaseCore {
     /// Queues the lease updates that the data path needs.
     fn refresh_leases(&mut self) {
         self.local_group_leases.refresh_leases(self.now, &mut self.outbox.queue);
-        self.refresh_all_active_leases();
+        self.refresh_active_active_leases();
     }
 
     /// Updates the leases of `all_active` groups.
-    fn refresh_all_active_leases(&mut self) {
+    fn refresh_active_active_leases(&mut self) {
         if self.all_active_groups.has_no_groups_or_leases() {
             return;
         }
@@ -1388,7 +1390,7 @@ impl LeaseCore {
         let living = self.peers.iter().filter(|p| p.is_alive(self.now, unreachable_after));
         let active: Vec<&Heartbeat> = living
             .filter_map(|p| Some(&p.last_heartbeat.as_ref()?.heartbeat))
-            .filter(|beat| beat.forwards_all_active)
+            .filter(|beat| beat.is_forwarding_active_active)
             .collect();
         let drained = &self.all_active_groups.drained_nodes;
         let has = |node: NodeId| {
@@ -1397,7 +1399,7 @@ impl LeaseCore {
                 .as_ref()
                 .is_none_or(|sources| sources.contains(&node))
         };
-        let facts = ForwardingInputs {
+        let facts = ActiveActiveForwardingConditions {
             is_eligible: self.liveness.health().is_eligible()
                 && !drained.contains(&self.local_node.identity.id),
             // A removed node receives no more changes, so it must not attract traffic.
@@ -1462,7 +1464,7 @@ impl LeaseCore {
         self.peers.iter_mut().for_each(|p| p.last_sent_leader_contact_deadline = Instant::default());
         self.local_group_leases.end_leases(self.now, &mut self.outbox.queue);
         self.all_active_groups.stop_forwarding();
-        self.refresh_all_active_leases();
+        self.refresh_active_active_leases();
         self.peers.schedule_heartbeats();
         self.outbox.wake_raft_thread();
     }
@@ -1472,7 +1474,7 @@ impl LeaseCore {
     fn drop_leases_and_assignments(&mut self) {
         self.stop_leading();
         self.local_group_leases.set_assignments(BTreeMap::new());
-        self.local_group_leases.clear_grants_and_releases();
+        self.local_group_leases.forget_granted_and_released_leases();
         self.all_active_groups.stop_forwarding();
         self.refresh_leases();
     }

@@ -73,12 +73,12 @@
 //!
 //! # Driving the state machine
 //!
-//! [`LeaseCore`] is a synchronous state machine without sockets, clock or randomness, and it must
+//! [`LeaseStateMachine`] is a synchronous state machine without sockets, clock or randomness, and it must
 //! never block. The heartbeat thread takes the lock and calls any of the `handle_*` and `set_*`
-//! methods. Under the same lock it calls [`LeaseCore::poll_output`] until that returns `None`,
+//! methods. Under the same lock it calls [`LeaseStateMachine::poll_output`] until that returns `None`,
 //! **executing each output before it polls the next one**. It then sleeps until
-//! [`LeaseCore::next_deadline`], a datagram or a wake-up. The Raft thread takes the same lock
-//! through [`crate::core::RaftCore`] and never holds it during I/O.
+//! [`LeaseStateMachine::next_deadline`], a datagram or a wake-up. The Raft thread takes the same lock
+//! through [`crate::core::RaftStateMachine`] and never holds it during I/O.
 //!
 //! ```text
 //!   ┌────────────────────────────────┐       lead(term)        ┌───────────────────────────────┐
@@ -141,7 +141,7 @@ pub use heartbeat::{
     MAX_HEALTH_CHECK_RESULTS, ReceiverProcessAndStoreIds,
 };
 pub use held_groups::GroupOwnerAssignment;
-pub use lease_core::{HeartbeatIgnoreReason, LeaseCore};
+pub use lease_core::{HeartbeatIgnoreReason, LeaseStateMachine};
 pub use limits::MAX_PEERS;
 pub use output::Output;
 pub use peers::PeerView;

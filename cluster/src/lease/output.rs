@@ -36,7 +36,7 @@ pub enum Output {
         /// The heartbeat to send.
         heartbeat: Box<Heartbeat>,
     },
-    /// Wakes the Raft thread, which then calls [`crate::core::RaftCore::handle_timeout`].
+    /// Wakes the Raft thread, which then calls [`crate::core::RaftStateMachine::handle_timeout`].
     WakeRaftThread,
     /// Replaces the death notice in the shared memory that outlives this process.
     DeathNotice(Box<PreparedDeathNotice>),
@@ -64,7 +64,7 @@ impl Outbox {
 
     /// Returns the next output. The caller must have executed the previous one.
     pub(super) fn next_output(&mut self, now: Instant) -> Option<Output> {
-        if std::mem::take(&mut self.last_output_ends_lease) && self.all_leases_written() {
+        if std::mem::take(&mut self.last_output_ends_lease) && self.all_lease_updates_applied() {
             // The data path has now dropped the released lease. The Raft thread may be waiting for
             // this before it reassigns the group.
             self.wake_raft_thread();
@@ -82,7 +82,7 @@ impl Outbox {
 
     /// Returns whether no lease update is queued and no lease termination is still being written to
     /// the data path.
-    pub(super) fn all_leases_written(&self) -> bool {
+    pub(super) fn all_lease_updates_applied(&self) -> bool {
         !self.last_output_ends_lease && !self.queue.iter().any(|o| matches!(o, Output::SetLease { .. }))
     }
 
@@ -102,15 +102,15 @@ mod tests {
     fn ended_lease_counts_as_written_only_after_the_next_poll() {
         let mut out = Outbox::default();
         out.queue.push_back(Output::SetLease { group: GroupId(1), lease: LeaseUpdate::default() });
-        assert!(!out.all_leases_written() && out.has_urgent_output(Instant(1)));
+        assert!(!out.all_lease_updates_applied() && out.has_urgent_output(Instant(1)));
         assert!(matches!(out.next_output(Instant(1)), Some(Output::SetLease { .. })));
-        assert!(!out.all_leases_written(), "the lease is still being written");
+        assert!(!out.all_lease_updates_applied(), "the lease is still being written");
         assert_eq!(
             out.next_output(Instant(1)),
             Some(Output::WakeRaftThread),
             "the Raft thread must be woken after the write"
         );
-        assert!(out.all_leases_written() && out.next_output(Instant(1)).is_none());
+        assert!(out.all_lease_updates_applied() && out.next_output(Instant(1)).is_none());
     }
 
     #[test]

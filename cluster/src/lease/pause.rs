@@ -48,7 +48,7 @@
 //!
 //! # Reaction
 //!
-//! `LeaseCore::end_all_leases` ends every lease of this node, including those in the data path.
+//! `LeaseStateMachine::end_all_leases` ends every lease of this node, including those in the data path.
 //! Grants and acknowledgements that refer to a timestamp from before the pause are ignored from
 //! then on. A leader resumes granting when a quorum has acknowledged a new heartbeat. If no other
 //! node took over, recovery takes one round trip and no election.

@@ -61,7 +61,7 @@ pub struct PeerView {
     /// as of Raft log index `applied_index`.
     pub groups_with_synced_flows: Vec<GroupId>,
     /// Whether the peer forwards for `all_active` groups.
-    pub forwards_all_active: bool,
+    pub is_forwarding_active_active: bool,
 }
 
 /// The heartbeat state that this node keeps for one other node.
@@ -157,7 +157,7 @@ impl Peer {
             instance_id: beat.instance_id,
             synced_standbys: beat.synced_standbys.clone(),
             groups_with_synced_flows: beat.groups_with_synced_flows.clone(),
-            forwards_all_active: beat.forwards_all_active && alive,
+            is_forwarding_active_active: beat.is_forwarding_active_active && alive,
         })
     }
 

@@ -1,4 +1,4 @@
-//! Tests each state and event of [`LeaseCore`] with explicit timestamps.
+//! Tests each state and event of [`LeaseStateMachine`] with explicit timestamps.
 
 mod pauses;
 
@@ -41,7 +41,7 @@ fn node_identity(n: u64) -> NodeIdentity {
 }
 
 /// Returns node `n` of a three-node cluster, started at 0 ms.
-pub(super) fn test_node(n: u64) -> LeaseCore {
+pub(super) fn test_node(n: u64) -> LeaseStateMachine {
     let config = Config {
         identity: node_identity(n),
         version: "1".to_owned(),
@@ -53,9 +53,9 @@ pub(super) fn test_node(n: u64) -> LeaseCore {
         process_instance_id: 100 + n,
         election_seed: 1,
         raft_id_random_part: 7,
-        two_node_partition_policy: crate::pair::PairPolicy::Safety,
+        two_node_partition_policy: crate::pair::TwoNodePartitionPolicy::Safety,
     };
-    let mut p = LeaseCore::new(&config, test_raft_id(n), 1, 3, 0, at_ms(0));
+    let mut p = LeaseStateMachine::new(&config, test_raft_id(n), 1, 3, 0, at_ms(0));
     p.set_self_health(SelfHealth { links_up: true, is_forwarding: true, ..SelfHealth::default() });
     p
 }
@@ -84,12 +84,12 @@ fn ack_heartbeat(from: u64, sent: Instant, leader: u64, term: u64, stamp: Instan
     }
 }
 
-pub(super) fn receive_heartbeat(p: &mut LeaseCore, b: Heartbeat, now: Instant) {
+pub(super) fn receive_heartbeat(p: &mut LeaseStateMachine, b: Heartbeat, now: Instant) {
     let source = b.identity.address;
     p.handle_heartbeat(source, b, now).expect("the heartbeat should be accepted");
 }
 
-pub(super) fn drain_outputs(p: &mut LeaseCore) -> Vec<Output> {
+pub(super) fn drain_outputs(p: &mut LeaseStateMachine) -> Vec<Output> {
     std::iter::from_fn(|| p.poll_output()).collect()
 }
 
@@ -100,7 +100,7 @@ fn heartbeat_sent_to(outputs: &[Output], to: u64) -> Option<&Heartbeat> {
     })
 }
 
-fn assign_group(p: &mut LeaseCore, node: u64, epoch: u64) {
+fn assign_group(p: &mut LeaseStateMachine, node: u64, epoch: u64) {
     let a = GroupOwnerAssignment { owner: Some(NodeId(node)), ownership_epoch: epoch, log_index: 5 };
     p.set_assignments([(TEST_GROUP_ID, a)].into(), 5);
     p.set_installed_tables_log_index(5, p.now);
@@ -108,7 +108,7 @@ fn assign_group(p: &mut LeaseCore, node: u64, epoch: u64) {
 
 /// Returns the lease state of node 1 as the leader of term 4. It has received a heartbeat from both
 /// peers at 200 ms.
-pub(super) fn leader_node() -> LeaseCore {
+pub(super) fn leader_node() -> LeaseStateMachine {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(199)), at_ms(200));
     receive_heartbeat(&mut p, heartbeat_from(3, at_ms(199)), at_ms(200));
@@ -118,12 +118,12 @@ pub(super) fn leader_node() -> LeaseCore {
     p
 }
 
-fn answers_for_any_group(p: &LeaseCore, now: Instant) -> bool {
+fn answers_arp_for_any_group(p: &LeaseStateMachine, now: Instant) -> bool {
     p.leases().any(|(_, l)| l.answer_arp_until > now)
 }
 
 /// Runs the timers at `ms`, and returns whether they wake the Raft thread.
-fn timers_wake_raft_thread(p: &mut LeaseCore, ms: u64) -> bool {
+fn timers_wake_raft_thread(p: &mut LeaseStateMachine, ms: u64) -> bool {
     drain_outputs(p);
     p.handle_timeout(at_ms(ms));
     drain_outputs(p).contains(&Output::WakeRaftThread)
@@ -270,9 +270,9 @@ fn sole_voter_renews_its_lease_without_acknowledgements() {
     let mut p = test_node(1);
     p.start_leading(4, vec![test_raft_id(1)], at_ms(10));
     assign_group(&mut p, 1, 1);
-    assert!(!answers_for_any_group(&p, at_ms(10)), "no lease before the term's first entry is applied");
+    assert!(!answers_arp_for_any_group(&p, at_ms(10)), "no lease before the term's first entry is applied");
     p.enable_lease_grants(at_ms(20));
-    assert!(answers_for_any_group(&p, at_ms(20)));
+    assert!(answers_arp_for_any_group(&p, at_ms(20)));
     p.handle_timeout(at_ms(50));
     assert_eq!(p.lease_expires_at(), at_ms(130));
 }
@@ -377,16 +377,16 @@ fn grant_must_name_the_receiving_process_and_a_valid_timestamp() {
         ..leader_heartbeat(1, 4, sent)
     };
     receive_heartbeat(&mut p, grant(999, at_ms(300), at_ms(301)), at_ms(302));
-    assert!(!answers_for_any_group(&p, at_ms(302)), "a grant for another process must be ignored");
+    assert!(!answers_arp_for_any_group(&p, at_ms(302)), "a grant for another process must be ignored");
     receive_heartbeat(&mut p, grant(102, at_ms(400), at_ms(303)), at_ms(304));
-    assert!(!answers_for_any_group(&p, at_ms(304)), "a grant with a future timestamp must be ignored");
+    assert!(!answers_arp_for_any_group(&p, at_ms(304)), "a grant with a future timestamp must be ignored");
     receive_heartbeat(&mut p, grant(102, Instant(1), at_ms(305)), at_ms(306));
     assert!(
-        !answers_for_any_group(&p, at_ms(306)),
+        !answers_arp_for_any_group(&p, at_ms(306)),
         "a grant with a timestamp from before startup must be ignored"
     );
     receive_heartbeat(&mut p, grant(102, at_ms(300), at_ms(307)), at_ms(308));
-    assert!(answers_for_any_group(&p, at_ms(369)) && !answers_for_any_group(&p, at_ms(370)));
+    assert!(answers_arp_for_any_group(&p, at_ms(369)) && !answers_arp_for_any_group(&p, at_ms(370)));
 }
 
 #[test]
@@ -408,7 +408,7 @@ fn grant_from_a_lower_term_is_ignored() {
         },
         at_ms(302),
     );
-    assert!(!answers_for_any_group(&p, at_ms(302)));
+    assert!(!answers_arp_for_any_group(&p, at_ms(302)));
 }
 
 #[test]
@@ -416,10 +416,10 @@ fn leader_that_steps_down_keeps_its_leases_until_they_expire() {
     let mut p = leader_node();
     assign_group(&mut p, 1, 1);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
-    assert!(answers_for_any_group(&p, at_ms(303)));
+    assert!(answers_arp_for_any_group(&p, at_ms(303)));
     p.stop_leading();
     p.handle_timeout(at_ms(340));
-    assert!(answers_for_any_group(&p, at_ms(379)) && !answers_for_any_group(&p, at_ms(380)));
+    assert!(answers_arp_for_any_group(&p, at_ms(379)) && !answers_arp_for_any_group(&p, at_ms(380)));
 }
 
 /// Returns the latest time at which a granted lease can expire. The grantee's heartbeat arrived at
@@ -528,7 +528,7 @@ fn owner_stops_answering_before_it_reports_a_release() {
         },
         at_ms(321),
     );
-    assert!(!answers_for_any_group(&p, at_ms(321)));
+    assert!(!answers_arp_for_any_group(&p, at_ms(321)));
 }
 
 #[test]
@@ -718,7 +718,7 @@ fn heartbeat_that_affects_ownership_wakes_the_raft_thread() {
 #[test]
 fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat() {
     let mut p = test_node(1);
-    p.set_timeline(8);
+    p.set_log_history_id(8);
     p.set_assignments(
         [(TEST_GROUP_ID, GroupOwnerAssignment { owner: Some(NodeId(1)), ownership_epoch: 1, log_index: 5 })]
             .into(),
@@ -731,7 +731,7 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
     assert!(p.holds_any_lease(at_ms(2)));
     let mut meet = |timeline, met, ms| {
         let other = Heartbeat {
-            log_timeline_id: timeline,
+            raft_log_history_id: timeline,
             diverged_log_heartbeat_ack: met,
             ..heartbeat_from(2, at_ms(ms))
         };
@@ -740,7 +740,7 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
             Err(HeartbeatIgnoreReason::OtherTimeline)
         );
         let out = drain_outputs(&mut p);
-        (out, p.winning_node_and_timeline(), p.holds_any_lease(at_ms(ms + 2)))
+        (out, p.winning_node_and_log_history(), p.holds_any_lease(at_ms(ms + 2)))
     };
     // If the sender has a lower timeline ID, this node replies and announces its addresses again.
     let (out, yields, holds) = meet(3, None, 10);
@@ -779,7 +779,7 @@ fn death_notice_from(from: u64, instance: u64, granted_until: Instant) -> DeathN
 }
 
 /// Returns node 1 following node 2, which leads in term 3 and sent its newest heartbeat at 500 ms.
-fn follower_node() -> LeaseCore {
+fn follower_node() -> LeaseStateMachine {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
     assert!(!p.may_vote(at_ms(502)));
@@ -944,7 +944,7 @@ fn death_notice_is_published_before_the_first_heartbeat() {
 
 /// Simulates node 2 for `seconds` as the group's owner, with node 1 as the leader. All nodes stay
 /// reachable, and the callback `each` runs every 20 ms.
-fn run_follower(seconds: u64, each: impl FnMut(&mut LeaseCore, Instant)) -> LeaseCore {
+fn run_follower(seconds: u64, each: impl FnMut(&mut LeaseStateMachine, Instant)) -> LeaseStateMachine {
     run_follower_with_leader_index(9, seconds, each)
 }
 
@@ -953,8 +953,8 @@ fn run_follower(seconds: u64, each: impl FnMut(&mut LeaseCore, Instant)) -> Leas
 fn run_follower_with_leader_index(
     installed: u64,
     seconds: u64,
-    mut each: impl FnMut(&mut LeaseCore, Instant),
-) -> LeaseCore {
+    mut each: impl FnMut(&mut LeaseStateMachine, Instant),
+) -> LeaseStateMachine {
     let mut p = test_node(2);
     p.set_voters(vec![test_raft_id(1), test_raft_id(2), test_raft_id(3)]);
     assign_group(&mut p, 2, 1);
@@ -979,13 +979,13 @@ fn run_follower_with_leader_index(
 
 #[test]
 fn stalled_owner_becomes_ineligible() {
-    let whole = |p: &mut LeaseCore, now| {
+    let whole = |p: &mut LeaseStateMachine, now| {
         p.set_installed_tables_log_index(9, now);
         p.record_raft_progress(now);
         p.record_async_task_progress(now);
     };
     assert!(run_follower(8, whole).self_health().is_eligible());
-    type TickCallback = fn(&mut LeaseCore, Instant);
+    type TickCallback = fn(&mut LeaseStateMachine, Instant);
     let cases: [(&str, TickCallback); 3] = [
         ("writes to disk", |p, now| {
             p.set_installed_tables_log_index(9, now);
@@ -1030,7 +1030,7 @@ fn stalled_owner_stays_eligible_if_the_others_have_no_quorum() {
 /// forth, and clients got no response for a minute.
 #[test]
 fn lagging_owner_stays_eligible_if_the_other_balancers_lag_too() {
-    let busy = |p: &mut LeaseCore, now| {
+    let busy = |p: &mut LeaseStateMachine, now| {
         p.record_raft_progress(now);
         p.record_async_task_progress(now);
     };

@@ -20,14 +20,14 @@ use crate::time::Instant;
 /// Tracks this node's log history (timeline). It also stores the heartbeats of nodes whose history
 /// has diverged in standalone mode.
 #[derive(Debug, Default)]
-pub(super) struct LogTimelineTracker {
+pub(super) struct LogDivergenceTracker {
     /// The ID of the log history (timeline) that this node's store belongs to.
     pub(super) own_log_history_id: u64,
     /// The newest heartbeat of each node that is on another timeline.
     diverged_peer_heartbeats: BTreeMap<NodeId, DivergedPeerHeartbeat>,
     /// The node whose Raft log will replace this node's diverged log, together with the ID of the
     /// winning log history.
-    winning_node_and_timeline: Option<(NodeId, u64)>,
+    winning_node_and_log_history: Option<(NodeId, u64)>,
 }
 
 /// The newest heartbeat from a node whose log history (timeline) has diverged from this node's.
@@ -54,7 +54,7 @@ pub(super) enum DivergedLogAction {
     ReplyOnly,
 }
 
-impl LogTimelineTracker {
+impl LogDivergenceTracker {
     /// Returns an acknowledgement of the newest heartbeat from `node`, if that node's Raft log has
     /// diverged from this node's.
     pub(super) fn heartbeat_ack_for(&self, node: NodeId) -> Option<HeartbeatAck> {
@@ -69,22 +69,22 @@ impl LogTimelineTracker {
 
     /// Returns the node whose Raft log replaces this node's log, together with the ID of the
     /// winning log history (timeline).
-    pub(super) fn winning_node_and_timeline(&self) -> Option<(NodeId, u64)> {
-        self.winning_node_and_timeline
+    pub(super) fn winning_node_and_log_history(&self) -> Option<(NodeId, u64)> {
+        self.winning_node_and_log_history
     }
 
     /// Records that this node will replace its Raft store with a copy from `node`. Returns `false`
     /// if this node had already begun to replace its store.
     pub(super) fn start_adopting_peer_log(&mut self, node: NodeId, timeline: u64) -> bool {
-        let begins = self.winning_node_and_timeline.is_none();
-        self.winning_node_and_timeline.get_or_insert((node, timeline));
+        let begins = self.winning_node_and_log_history.is_none();
+        self.winning_node_and_log_history.get_or_insert((node, timeline));
         begins
     }
 
     /// Records a heartbeat from a node of this cluster whose Raft log has diverged. Returns how to
     /// react, or `None` if the heartbeat is outdated. `echoes_this_process` is true if the sender
     /// has received a heartbeat from this process.
-    pub(super) fn handle_other_timeline(
+    pub(super) fn handle_diverged_peer_heartbeat(
         &mut self,
         beat: &Heartbeat,
         echoes_this_process: bool,
@@ -101,12 +101,14 @@ impl LogTimelineTracker {
         }
         self.diverged_peer_heartbeats.insert(
             node,
-            DivergedPeerHeartbeat { timeline: beat.log_timeline_id, ack: echo, received_at: now },
+            DivergedPeerHeartbeat { timeline: beat.raft_log_history_id, ack: echo, received_at: now },
         );
         let is_new = before
-            .is_none_or(|m| m.timeline != beat.log_timeline_id || m.ack.instance_id != beat.instance_id);
-        Some(match (beat.log_timeline_id > self.own_log_history_id, is_new) {
-            (true, _) if echoes_this_process && self.start_adopting_peer_log(node, beat.log_timeline_id) => {
+            .is_none_or(|m| m.timeline != beat.raft_log_history_id || m.ack.instance_id != beat.instance_id);
+        Some(match (beat.raft_log_history_id > self.own_log_history_id, is_new) {
+            (true, _)
+                if echoes_this_process && self.start_adopting_peer_log(node, beat.raft_log_history_id) =>
+            {
                 DivergedLogAction::StartYielding
             }
             (true, _) => DivergedLogAction::HigherTimelineSeen,

@@ -1,5 +1,5 @@
 //! Forwards the `slog` output of `raft` to `tracing`. Lines are buffered, because `raft` runs under
-//! the [`crate::lease::LeaseCore`] lock and writing a log line may block on a disk or terminal.
+//! the [`crate::lease::LeaseStateMachine`] lock and writing a log line may block on a disk or terminal.
 
 use std::cell::RefCell;
 
@@ -12,11 +12,11 @@ thread_local! {
     static BUFFERED_LINES: RefCell<Vec<(tracing::Level, String)>> = const { RefCell::new(Vec::new()) };
 }
 
-struct TracingDrain;
+struct SlogToTracingAdapter;
 
 /// Returns the logger to pass to `raft`.
 pub(crate) fn new_raft_logger() -> Logger {
-    Logger::root(TracingDrain, o!())
+    Logger::root(SlogToTracingAdapter, o!())
 }
 
 /// Writes this thread's buffered lines. Must not be called while a lock is held.
@@ -30,7 +30,7 @@ pub(crate) fn flush_buffered_lines() {
     }
 }
 
-impl Drain for TracingDrain {
+impl Drain for SlogToTracingAdapter {
     type Ok = ();
     type Err = Never;
 

@@ -6,7 +6,7 @@ use super::RaftId;
 use crate::state::{DecodeError, State};
 
 /// One write to the store. Writes are atomic and run in submission order.
-/// [`crate::core::RaftCore::handle_writes_persisted`] is called with `seq` once this write and all
+/// [`crate::core::RaftStateMachine::handle_writes_persisted`] is called with `seq` once this write and all
 /// earlier writes are done. If `sync` is set, the call follows the fsync.
 ///
 /// Within one write, the order is `erase_store`, `reset_log`, `delete_log_through_index`,

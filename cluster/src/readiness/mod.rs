@@ -82,7 +82,7 @@ pub struct GroupReadiness {
     pub routes_withdrawn: bool,
     /// Whether the node's last attempt to serve this VIP group failed. Only faults that a standby
     /// cannot detect count. The leader then prefers other nodes as the owner.
-    pub has_failed_trial: bool,
+    pub failed_last_ownership_attempt: bool,
 }
 
 impl GroupReadiness {

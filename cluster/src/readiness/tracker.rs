@@ -58,7 +58,7 @@ pub struct ReadinessMeasurement {
     /// while the node serves the group.
     pub grace_period: Duration,
     /// Whether the failure can only be seen while the node serves the group.
-    pub visible_only_to_owner: bool,
+    pub only_owner_can_detect_failure: bool,
 }
 
 impl ReadinessMeasurement {
@@ -70,7 +70,7 @@ impl ReadinessMeasurement {
             failing_services: services,
             uncertain_services: 0,
             grace_period: Duration::ZERO,
-            visible_only_to_owner: false,
+            only_owner_can_detect_failure: false,
         }
     }
 
@@ -104,14 +104,14 @@ pub struct GroupReadinessTracker {
 #[derive(Debug, Default)]
 struct ReadinessSignalHistory {
     /// The time at which this readiness signal began to fail, and whether only an owner can detect
-    /// the failure ([`ReadinessMeasurement::visible_only_to_owner`]).
+    /// the failure ([`ReadinessMeasurement::only_owner_can_detect_failure`]).
     failing_since: Option<(Instant, bool)>,
     /// The latest measurement that was reported as failing, and its time.
     last_failure: Option<(Instant, ReadinessMeasurement)>,
     backoff: Option<Backoff>,
     /// Set when the node loses the group through a failure that only an owner can detect. It is
     /// cleared once the node has served the group successfully.
-    has_failed_trial: bool,
+    failed_last_ownership_attempt: bool,
     /// The node has served the group since this time without a failure of this readiness signal.
     working_since: Option<Instant>,
 }
@@ -160,7 +160,7 @@ impl GroupReadinessTracker {
             if unready > 0 {
                 readiness.unready_signals.insert(signal);
             }
-            readiness.has_failed_trial |= history.has_failed_trial;
+            readiness.failed_last_ownership_attempt |= history.failed_last_ownership_attempt;
         }
         readiness
     }
@@ -168,7 +168,8 @@ impl GroupReadinessTracker {
     /// Returns the readiness conditions that failed when this node last served the VIP group. Also
     /// returns the remaining backoff time.
     pub fn failed_trial(&self, now: Instant) -> Option<(ReadinessSignals, Duration)> {
-        let failed = || self.history_by_signal.iter().filter(|(_, history)| history.has_failed_trial);
+        let failed =
+            || self.history_by_signal.iter().filter(|(_, history)| history.failed_last_ownership_attempt);
         let signals: ReadinessSignals = failed().map(|(signal, _)| *signal).collect();
         let until = failed().filter_map(|(_, history)| history.backoff).map(|b| b.until).max();
         (!signals.is_empty()).then(|| (signals, until.map_or(Duration::ZERO, |at| at.duration_since(now))))
@@ -178,7 +179,8 @@ impl GroupReadinessTracker {
     /// have been repaired. This ends the signal's current backoff, but the next backoff is still
     /// longer if the signal fails again.
     pub fn end_backoff_for_retry(&mut self, signal: ReadinessSignal, now: Instant) {
-        let history = self.history_by_signal.get_mut(&signal).filter(|history| history.has_failed_trial);
+        let history =
+            self.history_by_signal.get_mut(&signal).filter(|history| history.failed_last_ownership_attempt);
         if let Some(backoff) = history.and_then(|history| history.backoff.as_mut()) {
             backoff.until = backoff.until.min(now);
         }
@@ -201,12 +203,13 @@ impl ReadinessSignalHistory {
         let works = is_serving && measured.failing_services + measured.uncertain_services == 0;
         self.working_since = works.then(|| self.working_since.unwrap_or(now));
         if self.working_since.is_some_and(|since| now.duration_since(since) >= FAULT_FREE_PROBATION_TIME) {
-            self.has_failed_trial = false;
+            self.failed_last_ownership_attempt = false;
         }
-        let ongoing =
-            self.failing_since.filter(|(_, owner_only)| *owner_only == measured.visible_only_to_owner);
-        self.failing_since =
-            (measured.failing_services > 0).then(|| ongoing.unwrap_or((now, measured.visible_only_to_owner)));
+        let ongoing = self
+            .failing_since
+            .filter(|(_, owner_only)| *owner_only == measured.only_owner_can_detect_failure);
+        self.failing_since = (measured.failing_services > 0)
+            .then(|| ongoing.unwrap_or((now, measured.only_owner_can_detect_failure)));
         let is_failing = self
             .failing_since
             .is_some_and(|(since, _)| !is_serving || now.duration_since(since) >= measured.grace_period);
@@ -234,8 +237,8 @@ impl ReadinessSignalHistory {
     /// Starts a backoff if this signal was failing when the node lost the group.
     fn start_backoff(&mut self, now: Instant) {
         let Some(failure) = self.recent_failure(now) else { return };
-        self.has_failed_trial |= failure.visible_only_to_owner;
-        let (first, longest) = if failure.visible_only_to_owner {
+        self.failed_last_ownership_attempt |= failure.only_owner_can_detect_failure;
+        let (first, longest) = if failure.only_owner_can_detect_failure {
             OWNER_DETECTED_FAULT_BACKOFF_RANGE
         } else {
             INITIAL_AND_MAX_BACKOFF
@@ -322,7 +325,7 @@ mod tests {
     fn backoff_grows_with_each_ownership_loss_and_resets_after_a_switchover_or_an_hour() {
         let backends = ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 1);
         let hook = ReadinessMeasurement {
-            visible_only_to_owner: true,
+            only_owner_can_detect_failure: true,
             ..ReadinessMeasurement::with_failing_services(ReadinessSignal::OwnerHook, 1)
         };
         for (failure, expected) in [(backends, [10, 40, 160, 300, 300]), (hook, [60, 240, 960, 3600, 3600])] {
@@ -372,22 +375,22 @@ mod tests {
         let at = |s: u64| Instant((1000 + s) * 1_000_000_000);
         let signal = ReadinessSignal::RouteIpv4;
         let failure = ReadinessMeasurement {
-            visible_only_to_owner: true,
+            only_owner_can_detect_failure: true,
             ..ReadinessMeasurement::with_failing_services(signal, 1)
         };
         let signals: ReadinessSignals = [signal].into_iter().collect();
         let mut tracker = GroupReadinessTracker::default();
         tracker.update_readiness(ServingRole::Serving, &[failure], at(0));
-        assert!(tracker.update_readiness(ServingRole::Standby, &[], at(1)).has_failed_trial);
+        assert!(tracker.update_readiness(ServingRole::Standby, &[], at(1)).failed_last_ownership_attempt);
         assert_eq!(tracker.failed_trial(at(11)), Some((signals, Duration::from_secs(50))));
 
         tracker.end_backoff_for_retry(signal, at(11));
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 11), (0, 0));
-        assert!(tracker.update_readiness(ServingRole::Standby, &[], at(9000)).has_failed_trial);
+        assert!(tracker.update_readiness(ServingRole::Standby, &[], at(9000)).failed_last_ownership_attempt);
         assert_eq!(tracker.failed_trial(at(9000)), Some((signals, Duration::ZERO)));
 
-        assert!(tracker.update_readiness(ServingRole::Serving, &[], at(9001)).has_failed_trial);
-        assert!(!tracker.update_readiness(ServingRole::Serving, &[], at(9007)).has_failed_trial);
+        assert!(tracker.update_readiness(ServingRole::Serving, &[], at(9001)).failed_last_ownership_attempt);
+        assert!(!tracker.update_readiness(ServingRole::Serving, &[], at(9007)).failed_last_ownership_attempt);
         assert_eq!(tracker.failed_trial(at(9007)), None);
     }
 }

@@ -13,7 +13,7 @@ impl Readiness {
     pub(crate) fn to_wire(&self) -> wire::Readiness {
         let mut w = wire::Readiness { revision: self.config_revision, ..wire::Readiness::default() };
         for (id, group) in self.unready_groups.iter().take(MAX_GROUPS) {
-            w.failed_trials |= u64::from(group.has_failed_trial) << w.groups.len();
+            w.failed_trials |= u64::from(group.failed_last_ownership_attempt) << w.groups.len();
             w.groups.push(id.0);
             w.failing.push(group.failing_services);
             w.unready.push(group.unready_services);
@@ -37,7 +37,7 @@ impl Readiness {
                 failing_signals: ReadinessSignals(*w.failing_signals.get(at)?),
                 unready_signals: ReadinessSignals(*w.unready_signals.get(at)?),
                 routes_withdrawn: *w.withdrawn.get(at)?,
-                has_failed_trial: w.failed_trials & (1 << at) != 0,
+                failed_last_ownership_attempt: w.failed_trials & (1 << at) != 0,
             };
             Some((GroupId(*id), group))
         });

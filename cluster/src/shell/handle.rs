@@ -414,7 +414,7 @@ mod tests {
 
     use super::super::stalls::StallStats;
     use super::*;
-    use crate::core::PairStatus;
+    use crate::core::TwoNodeClusterStatus;
     use crate::state::{Member, State};
 
     type ScriptedResponses = Mutex<VecDeque<Result<CommandOutcome, RequestError>>>;
@@ -509,7 +509,7 @@ mod tests {
             leases: Vec::new(),
             quorum_kind: QuorumKind::Witness,
             is_standalone_mode: false,
-            pair_status: PairStatus::unpaired("a test"),
+            pair_status: TwoNodeClusterStatus::unpaired("a test"),
             warnings: Vec::new(),
             heartbeat_stall_stats: StallStats::default(),
             snapshot_taken_at: crate::time::Instant::default(),

@@ -2,7 +2,7 @@
 //! datagrams.
 //!
 //! The thread blocks only on its socket, a wake-up and its next deadline. It never waits for the
-//! disk, for a task, or for a lock that is held across either. Its work under the [`LeaseCore`]
+//! disk, for a task, or for a lock that is held across either. Its work under the [`LeaseStateMachine`]
 //! lock takes microseconds.
 
 use std::io;
@@ -28,7 +28,7 @@ use super::stalls::{StallCounters, StallDetector};
 use crate::api::{LeaseUpdate, SharedDataPath};
 use crate::death_notice::{DeathNoticeDatagram, DeathNoticeMemory, RETRANSMIT_DELAYS_MS};
 use crate::encryption::{MessageCipher, MessageKind, ReplayGuard};
-use crate::lease::{DeathNotice, DecryptFailure, Heartbeat, LeaseCore, Output, PreparedDeathNotice};
+use crate::lease::{DeathNotice, DecryptFailure, Heartbeat, LeaseStateMachine, Output, PreparedDeathNotice};
 use crate::lock::lock_or_panic;
 use crate::raft::RaftId;
 use komainu_proto::domain::NodeId;
@@ -44,7 +44,7 @@ const MAX_NODE_ID_TO_TRY_DECRYPTING: u64 = 64;
 
 /// The placeholder source address for datagrams on the backup heartbeat path. They arrive over the
 /// service network and have no cluster network address.
-const SECOND_PATH_PLACEHOLDER_ADDRESS: SocketAddr =
+const BACKUP_PATH_PLACEHOLDER_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
 /// Wakes the heartbeat thread. Waking is cheap and never blocks.
@@ -68,7 +68,7 @@ pub(super) struct HeartbeatThread {
     pub(super) local_node_id: NodeId,
     pub(super) socket: UdpSocket,
     pub(super) waker: Waker,
-    pub(super) lease_core: Arc<Mutex<LeaseCore>>,
+    pub(super) lease_core: Arc<Mutex<LeaseStateMachine>>,
     pub(super) cipher: Arc<MessageCipher>,
     pub(super) data_path: Option<SharedDataPath>,
     /// The bounded queue to the Raft thread. Votes and Raft heartbeats that do not fit are dropped,
@@ -146,7 +146,7 @@ impl HeartbeatThread {
         if let Some(path) = &self.backup_heartbeat_path {
             for _ in 0..MAX_DATAGRAMS_PER_BATCH {
                 let Some((len, station)) = path.receive(buffer) else { break };
-                if self.handle_datagram(guards, SECOND_PATH_PLACEHOLDER_ADDRESS, &buffer[..len]) {
+                if self.handle_datagram(guards, BACKUP_PATH_PLACEHOLDER_ADDRESS, &buffer[..len]) {
                     path.record_peer_mac(station);
                 }
             }
@@ -175,7 +175,7 @@ impl HeartbeatThread {
 
     /// Executes the lease state machine's queued outputs and releases the lock. The Raft thread
     /// needs the same lock, so it is woken only after the release.
-    fn process_outputs(&self, mut lease_core: MutexGuard<'_, LeaseCore>) {
+    fn process_outputs(&self, mut lease_core: MutexGuard<'_, LeaseStateMachine>) {
         let mut wake_raft_thread = false;
         while let Some(output) = lease_core.poll_output() {
             match output {
@@ -217,7 +217,7 @@ impl HeartbeatThread {
         }
         if kind == MessageKind::Heartbeat {
             match Heartbeat::decode(&opened.plaintext) {
-                // `LeaseCore` counts the heartbeats that it rejects.
+                // `LeaseStateMachine` counts the heartbeats that it rejects.
                 Ok(beat) => {
                     let mut lease_core = lock_or_panic(&self.lease_core);
                     let _ = lease_core.handle_heartbeat(source, beat, clock::monotonic_now());
@@ -253,7 +253,7 @@ impl HeartbeatThread {
             return;
         }
         let Some(node) =
-            lock_or_panic(&self.lease_core).peer_to_diagnose_decrypt_failure(source, clock::monotonic_now())
+            lock_or_panic(&self.lease_core).peer_needing_decrypt_diagnosis(source, clock::monotonic_now())
         else {
             return;
         };

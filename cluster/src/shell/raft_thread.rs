@@ -1,4 +1,4 @@
-//! The Raft thread, which is the only thread that accesses [`RaftCore`]. It never blocks on the
+//! The Raft thread, which is the only thread that accesses [`RaftStateMachine`]. It never blocks on the
 //! disk: [`super::writer`] performs the writes.
 
 use std::collections::HashMap;
@@ -23,7 +23,7 @@ use super::streams::RaftStreams;
 use super::view::ClusterView;
 use super::view_builder::ClusterViewBuilder;
 use super::writer::StoreWriter;
-use crate::core::{Output, PendingRequestId, RaftCore, RaftTransport, RequestError};
+use crate::core::{Output, PendingRequestId, RaftStateMachine, RaftTransport, RequestError};
 use crate::encryption::{MessageCipher, MessageKind};
 use crate::lock::lock_or_panic;
 use crate::state::CommandOutcome;
@@ -43,11 +43,11 @@ const MAX_SLEEP: Duration = Duration::from_millis(250);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much longer a shutdown may wait while a cloud provider's API moves the VIPs to the new
 /// owner. Most providers are faster.
-const ADDRESS_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+const CLOUD_VIP_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// State of the Raft thread.
 pub(super) struct RaftThread {
-    pub(super) raft_core: RaftCore,
+    pub(super) raft_core: RaftStateMachine,
     pub(super) store_writer: StoreWriter,
     /// Sequence number of the latest write submitted to the store thread.
     pub(super) last_write_seq: u64,
@@ -184,8 +184,8 @@ impl RaftThread {
     fn shutdown_timed_out(&self, at: Instant) -> bool {
         let now = clock::monotonic_now();
         now >= at
-            && !(now < at.saturating_add(ADDRESS_MOVE_TIMEOUT)
-                && lock_or_panic(&self.raft_core.lease_core()).awaits_address_move(now))
+            && !(now < at.saturating_add(CLOUD_VIP_MOVE_TIMEOUT)
+                && lock_or_panic(&self.raft_core.lease_core()).is_forwarding_until_vips_move(now))
     }
 
     fn handle_event(&mut self, event: Event) {
@@ -307,9 +307,9 @@ impl RaftThread {
                 }
                 Output::StateChanged => self.peer_raft_streams.set_peers(&self.raft_core.other_members()),
                 Output::ProbeServiceNetwork { enabled: on } => _ = self.network_probe_needed.send_replace(on),
-                Output::OrphanedChanges(orphaned) => {
+                Output::DiscardedConfigChanges(orphaned) => {
                     let kept = (self.pair_settings.save_orphaned_changes)(&orphaned);
-                    self.raft_core.handle_orphaned_changes_saved(kept, clock::read_clocks());
+                    self.raft_core.handle_discarded_config_save_result(kept, clock::read_clocks());
                 }
             }
         }

@@ -13,7 +13,7 @@ use crate::api::NodeIdentity;
 use crate::core::Peer;
 use crate::death_notice::DeathNoticeMemory;
 use crate::encryption::{ClusterKey, KeyError};
-use crate::pair::{OrphanedChanges, PairPolicy};
+use crate::pair::{DiscardedConfigChanges, TwoNodePartitionPolicy};
 use crate::store::StoreError;
 use crate::timing::{Timing, TimingError};
 
@@ -44,12 +44,12 @@ pub struct ClusterNodeSettings {
 #[derive(Clone)]
 pub struct PairSettings {
     /// What this node does when its peer is unreachable.
-    pub peer_loss_policy: PairPolicy,
+    pub peer_loss_policy: TwoNodePartitionPolicy,
     /// A second network path between the two nodes. Without it, they use only the cluster network.
     pub backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
     /// A callback that saves diverged configuration changes to disk and returns true on success.
     /// This node would otherwise lose those changes when it rejoins its peer after a partition.
-    pub save_orphaned_changes: Arc<dyn Fn(&OrphanedChanges) -> bool + Send + Sync>,
+    pub save_orphaned_changes: Arc<dyn Fn(&DiscardedConfigChanges) -> bool + Send + Sync>,
 }
 
 impl PairSettings {
@@ -58,7 +58,7 @@ impl PairSettings {
     /// changes.
     pub fn for_unpaired_node() -> PairSettings {
         PairSettings {
-            peer_loss_policy: PairPolicy::Safety,
+            peer_loss_policy: TwoNodePartitionPolicy::Safety,
             backup_heartbeat_path: None,
             save_orphaned_changes: Arc::new(|_| false),
         }

@@ -32,9 +32,9 @@ use super::view_builder::ClusterViewBuilder;
 use super::wire::{self, PeerRequest};
 use super::writer::StoreWriter;
 use crate::api::{HealthObservation, SelfHealth, SharedDataPath};
-use crate::core::{Config, RaftCore, Request, RequestError};
+use crate::core::{Config, RaftStateMachine, Request, RequestError};
 use crate::encryption::{KeyError, MessageCipher};
-use crate::lease::LeaseCore;
+use crate::lease::LeaseStateMachine;
 use crate::lock::lock_or_panic;
 use crate::own_ports::ListenerConnectionFilter;
 use crate::pair::ProbeResult;
@@ -124,7 +124,7 @@ fn start_with_store_and_sockets(
     if let Some(restored) = &restored {
         store::reject_newer_format(&settings.data_dir, restored)?;
     }
-    let core = RaftCore::start(config, restored, clock::read_clocks())?;
+    let core = RaftStateMachine::start(config, restored, clock::read_clocks())?;
     let lease_core = core.lease_core();
     let view_builder = ClusterViewBuilder {
         local_node: settings.node_identity.clone(),
@@ -299,7 +299,7 @@ struct RunningCluster {
     event_sender: Sender<Event>,
     observation_queue: Arc<HealthCheckResultQueue>,
     waker: Waker,
-    lease_core: Arc<Mutex<LeaseCore>>,
+    lease_core: Arc<Mutex<LeaseStateMachine>>,
     peer_client: Client,
     query_handler: Arc<dyn PeerQueryHandler>,
     cluster_view_receiver: watch::Receiver<Arc<ClusterView>>,

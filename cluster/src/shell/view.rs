@@ -8,8 +8,8 @@ use komainu_proto::domain::{GroupId, NodeId};
 
 use super::stalls::StallStats;
 use crate::api::{NodeIdentity, SelfHealth};
-use crate::core::PairStatus;
-use crate::pair::PairPolicy;
+use crate::core::TwoNodeClusterStatus;
+use crate::pair::TwoNodePartitionPolicy;
 use crate::state::{GroupState, State};
 use crate::time::Instant;
 
@@ -38,7 +38,7 @@ pub struct ClusterView {
     /// Whether a node runs in standalone mode. [`State::solo`] gives the node and the start time.
     pub is_standalone_mode: bool,
     /// The status of this node's peer in a two-node cluster.
-    pub pair_status: PairStatus,
+    pub pair_status: TwoNodeClusterStatus,
     /// Warnings for operators, such as a quarantined store, a full disk or a denied real-time
     /// priority.
     pub warnings: Vec<Warning>,
@@ -135,12 +135,14 @@ impl QuorumKind {
     }
 
     /// Returns the kind of quorum for a number of voters. `solo` is true in standalone mode.
-    pub fn from_voter_count(voters: usize, solo: bool, pair_status: &PairStatus) -> QuorumKind {
+    pub fn from_voter_count(voters: usize, solo: bool, pair_status: &TwoNodeClusterStatus) -> QuorumKind {
         match (voters, pair_status.policy) {
             (0 | 1, _) if !solo => QuorumKind::SingleVoter,
-            (0 | 1, PairPolicy::Safety) => QuorumKind::PairSafety,
-            (0 | 1, PairPolicy::Availability) => QuorumKind::PairAvailability,
-            (2, PairPolicy::Availability) if pair_status.is_pair => QuorumKind::PairAvailability,
+            (0 | 1, TwoNodePartitionPolicy::Safety) => QuorumKind::PairSafety,
+            (0 | 1, TwoNodePartitionPolicy::Availability) => QuorumKind::PairAvailability,
+            (2, TwoNodePartitionPolicy::Availability) if pair_status.has_exactly_two_balancers => {
+                QuorumKind::PairAvailability
+            }
             // In any other cluster with two voters, neither node continues automatically without
             // the other.
             (2, _) => QuorumKind::PairSafety,

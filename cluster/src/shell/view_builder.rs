@@ -10,8 +10,8 @@ use super::clock;
 use super::stalls::{StallCounters, StallStats};
 use super::view::{ClusterView, LeaseView, MemberView, QuorumKind};
 use crate::api::NodeIdentity;
-use crate::core::{Peer, RaftCore};
-use crate::lease::LeaseCore;
+use crate::core::{Peer, RaftStateMachine};
+use crate::lease::LeaseStateMachine;
 use crate::lock::lock_or_panic;
 use crate::state::State;
 
@@ -27,7 +27,7 @@ pub(super) struct ClusterViewBuilder {
 
 impl ClusterViewBuilder {
     /// Builds a complete view of the cluster. Called on the Raft thread.
-    pub(super) fn build(&self, core: &RaftCore) -> ClusterView {
+    pub(super) fn build(&self, core: &RaftStateMachine) -> ClusterView {
         let voters: Vec<u64> = core.voters().map(|id| id.0).collect();
         let pair_status = core.pair_status();
         let solo = core.applied_state().solo.is_some();
@@ -54,7 +54,7 @@ impl ClusterViewBuilder {
     }
 
     /// Returns a copy of `view` in which all data derived from heartbeats is up to date.
-    pub(super) fn refresh_view(&self, view: &ClusterView, lease_core: &LeaseCore) -> ClusterView {
+    pub(super) fn refresh_view(&self, view: &ClusterView, lease_core: &LeaseStateMachine) -> ClusterView {
         let at = clock::monotonic_now();
         let state = &view.state;
         let leases = state.groups.iter().filter_map(|group| {
@@ -86,7 +86,7 @@ impl ClusterViewBuilder {
         }
     }
 
-    fn member_views(&self, own: u64, state: &State, lease_core: &LeaseCore) -> Vec<MemberView> {
+    fn member_views(&self, own: u64, state: &State, lease_core: &LeaseStateMachine) -> Vec<MemberView> {
         let mut ids: Vec<NodeId> = state.members.iter().map(|m| m.node.id).collect();
         ids.extend(self.peers.iter().filter(|p| !state.is_node_replaced(p.id, p.address)).map(|p| p.id));
         ids.extend(lease_core.peers().map(|p| p.identity.id));
@@ -96,7 +96,7 @@ impl ClusterViewBuilder {
         ids.into_iter().map(|id| self.member_view(id, own, state, lease_core)).collect()
     }
 
-    fn member_view(&self, id: NodeId, own: u64, state: &State, lease_core: &LeaseCore) -> MemberView {
+    fn member_view(&self, id: NodeId, own: u64, state: &State, lease_core: &LeaseStateMachine) -> MemberView {
         let member = state.member(id);
         let raft_id = member.map(|m| m.raft_id);
         let peer_status = lease_core.peer(id);
@@ -119,7 +119,7 @@ impl ClusterViewBuilder {
                 since_last_heartbeat: Some(Duration::ZERO),
                 version: self.software_version.clone(),
                 health: Some(lease_core.self_health().clone()),
-                forwards_active_active_groups: lease_core.forwards_all_active(),
+                forwards_active_active_groups: lease_core.is_forwarding_active_active(),
             };
         }
         let named =
@@ -143,7 +143,9 @@ impl ClusterViewBuilder {
             alive: peer_status.as_ref().is_some_and(|h| h.alive),
             since_last_heartbeat: peer_status.as_ref().map(|h| h.since_last_heartbeat),
             version: peer_status.as_ref().map(|h| h.version.to_string()).unwrap_or_default(),
-            forwards_active_active_groups: peer_status.as_ref().is_some_and(|h| h.forwards_all_active),
+            forwards_active_active_groups: peer_status
+                .as_ref()
+                .is_some_and(|h| h.is_forwarding_active_active),
             health: peer_status.map(|h| h.health),
         }
     }

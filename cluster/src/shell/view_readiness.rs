@@ -39,11 +39,7 @@ impl ClusterView {
 
     /// Returns the readiness checks that `node` fails for a VIP group, but only if another eligible
     /// balancer is clearly more ready. Otherwise returns `None`.
-    pub fn readiness_failures_if_peer_better(
-        &self,
-        node: NodeId,
-        group: GroupId,
-    ) -> Option<ReadinessSignals> {
+    pub fn failing_signals_if_peer_readier(&self, node: NodeId, group: GroupId) -> Option<ReadinessSignals> {
         let mut others = self.members.iter().filter(|m| m.raft_id.is_some());
         others.find_map(|other| self.readiness_failures_if_worse_than(node, other.node.id, group))
     }

@@ -100,18 +100,19 @@ impl World {
         {
             return Ok(());
         }
-        self.check_has_flows_of_peers(node, group)
+        self.check_node_received_peer_flows(node, group)
     }
 
     /// Checks a node's flow table when the node starts forwarding. The table must contain the
     /// existing flows of the other active balancers. Only flows from before this node's process
     /// started are required.
-    fn check_has_flows_of_peers(&self, node: u64, group: GroupId) -> Result<(), String> {
+    fn check_node_received_peer_flows(&self, node: u64, group: GroupId) -> Result<(), String> {
         let Some(flows) = &self.client_flows else { return Ok(()) };
         let machine = &self.machines[&node];
         let Some(p) = &machine.process else { return Ok(()) };
         let lease_core = p.lease_core.lock().expect("no panic");
-        let is_active = |id: u64| lease_core.peer(NodeId(id)).is_some_and(|peer| peer.forwards_all_active);
+        let is_active =
+            |id: u64| lease_core.peer(NodeId(id)).is_some_and(|peer| peer.is_forwarding_active_active);
         for (&id, other) in
             self.machines.iter().filter(|(id, m)| **id != node && m.process.is_some() && is_active(**id))
         {
@@ -149,7 +150,7 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::conditions::SimConditions;
+    use crate::sim::conditions::NetworkAndDiskConditions;
     use crate::timing::Timing;
 
     const TEST_GROUP_ID: GroupId = GroupId(1);
@@ -173,7 +174,7 @@ mod tests {
 
     /// Kills the leader without a death notice, and asserts that the other nodes keep forwarding.
     /// Returns the time without a leader.
-    fn leaderless_time(w: &mut World) -> SimTime {
+    fn kill_leader_and_time_election(w: &mut World) -> SimTime {
         let leader = w.leader().unwrap();
         let others: Vec<u64> = w.machines.keys().copied().filter(|id| *id != leader).collect();
         w.kill_node(leader);
@@ -193,7 +194,7 @@ mod tests {
     #[test]
     fn leader_failure_does_not_interrupt_other_active_balancers() {
         for seed in 1..=20 {
-            leaderless_time(&mut form_all_active_cluster(seed, 4));
+            kill_leader_and_time_election(&mut form_all_active_cluster(seed, 4));
         }
     }
 
@@ -224,8 +225,8 @@ mod tests {
                     let mut w = form_all_active_cluster(seed, balancers);
                     // Disk writes take up to 15 ms.
                     w.network_and_disk_conditions =
-                        SimConditions { fsync_duration: 15 * MS, ..w.network_and_disk_conditions };
-                    leaderless_time(&mut w) / MS
+                        NetworkAndDiskConditions { fsync_duration: 15 * MS, ..w.network_and_disk_conditions };
+                    kill_leader_and_time_election(&mut w) / MS
                 })
                 .collect();
             leaderless.sort_unstable();

@@ -11,7 +11,7 @@ use super::time::SimTime;
 use crate::raft::RaftId;
 use crate::state::State;
 use crate::time::Instant;
-use crate::timeline::timeline_start_ownership_epoch;
+use crate::timeline::log_branch_base_ownership_epoch;
 
 /// Number of recent states that are kept for comparison with slower nodes.
 const MAX_RECENT_CLUSTER_STATES: usize = 512;
@@ -47,7 +47,7 @@ impl InvariantChecker {
         let groups: BTreeSet<GroupId> =
             machines.values().flat_map(|m| m.data_path_leases.keys().copied()).collect();
         for group in groups {
-            let timeline = |epoch: u64| epoch / timeline_start_ownership_epoch(1);
+            let timeline = |epoch: u64| epoch / log_branch_base_ownership_epoch(1);
             let holders: Vec<(NodeId, u64)> = machines
                 .values()
                 .filter(|m| !m.has_undetected_pause(t))
@@ -77,7 +77,7 @@ impl InvariantChecker {
     pub fn check_voter_changes(
         &mut self,
         node: NodeId,
-        core: &crate::core::RaftCore,
+        core: &crate::core::RaftStateMachine,
         now: Instant,
         within: Duration,
     ) -> Result<(), String> {

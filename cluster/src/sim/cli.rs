@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use super::conditions::SimConditions;
+use super::conditions::NetworkAndDiskConditions;
 use super::faults::{self, Violation, ViolationKind};
 use super::plan::{FIRST_TWO_NODE_SEED, FaultPlan};
 use crate::rules::SafetyRule;
@@ -268,11 +268,11 @@ fn simplify_plan_settings(plan: &mut FaultPlan, fails: &mut impl FnMut(&FaultPla
     let simpler: [fn(&mut FaultPlan); 6] = [
         |p| p.has_flows = false,
         |p| p.all_active = false,
-        |p| p.conditions = SimConditions::HEALTHY,
+        |p| p.conditions = NetworkAndDiskConditions::HEALTHY,
         |p| p.drift_ppm.fill(0),
         |p| p.group_count = 1,
         |p| {
-            p.conditions = SimConditions {
+            p.conditions = NetworkAndDiskConditions {
                 loss_ppm: 0,
                 duplicate_ppm: 0,
                 late_datagram_ppm: 0,

@@ -18,7 +18,8 @@ use super::time::{MS, SimTime};
 use super::world::World;
 use crate::encryption::{MessageKind, SessionId};
 use crate::flowsync::{
-    Change, FlowSyncKey, FlowSyncRecord, OutgoingDatagram, ReceivedChanges, SyncStep, SyncUrgency,
+    Change, FlowSyncKey, FlowSyncRecord, FlowTableUpdateStep, OutgoingDatagram, ReceivedFlowChanges,
+    SyncUrgency,
 };
 use crate::ownership::GroupOwnership;
 
@@ -32,11 +33,11 @@ const MAX_FLOWS_PER_GROUP: usize = 24;
 /// Number of flow table slots in one batch of a full sync.
 const FLOW_TABLE_SLOTS_PER_SYNC_BATCH: usize = 8;
 
-fn describe_received_flow_changes(work: &ReceivedChanges) -> String {
+fn describe_received_flow_changes(work: &ReceivedFlowChanges) -> String {
     let mut text = format!("receives flows from n{}:", work.peer.0);
     for step in &work.steps_to_apply {
         match step {
-            SyncStep::ApplyChanges(changes) => {
+            FlowTableUpdateStep::ApplyChanges(changes) => {
                 for change in changes {
                     let (sign, port) = match change {
                         Change::Upsert(record) => ("+", record.key.client.port()),
@@ -46,7 +47,7 @@ fn describe_received_flow_changes(work: &ReceivedChanges) -> String {
                     text += &format!(" {sign}{}/{port}", change.service().0);
                 }
             }
-            SyncStep::RemoveStaleFlows(groups) => {
+            FlowTableUpdateStep::RemoveStaleFlows(groups) => {
                 text += &format!(
                     ", full sync of groups {:?} complete",
                     groups.iter().map(|g| g.0).collect::<Vec<_>>()
@@ -74,53 +75,55 @@ impl Machine {
         let state = p.raft_core.applied_state();
         let active: BTreeSet<GroupId> =
             state.groups.iter().filter(|g| g.config.all_active).map(|g| g.id).collect();
-        flow_sync.flow_exchange.set_all_active_groups(active.iter().copied());
-        if flow_sync.sync_peers_updated_at_index != Some(state.index) {
-            flow_sync.sync_peers_updated_at_index = Some(state.index);
+        flow_sync.flow_sync_state_machine.set_active_active_groups(active.iter().copied());
+        if flow_sync.peer_list_log_index != Some(state.index) {
+            flow_sync.peer_list_log_index = Some(state.index);
             let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer);
-            flow_sync.flow_exchange.set_peers(balancers.map(|m| m.node.id).collect::<Vec<_>>(), now);
+            flow_sync
+                .flow_sync_state_machine
+                .set_peers(balancers.map(|m| m.node.id).collect::<Vec<_>>(), now);
         }
         let mine = self.data_path_leases.iter().filter(|(_, lease)| lease.forward_until > now);
         flow_sync.owned_groups = mine
             .map(|(&group, lease)| GroupOwnership { group, ownership_epoch: lease.ownership_epoch })
             .collect();
         let owned = &flow_sync.owned_groups;
-        flow_sync.flow_exchange.set_owned_groups(owned.clone());
+        flow_sync.flow_sync_state_machine.set_owned_groups(owned.clone());
         let owns = |group| owned.iter().any(|o| o.group == group);
         let changes = std::mem::take(&mut self.flow_table.unsent_changes);
-        flow_sync.flow_exchange.set_outgoing_tables_log_index(installed);
+        flow_sync.flow_sync_state_machine.set_outgoing_tables_log_index(installed);
         for change in changes {
             if owns(group_of_service(change.service())) {
                 let soon = matches!(change, Change::Upsert(r) if r.key.client.port() % 2 == 0);
                 let urgency = if soon { SyncUrgency::Urgent } else { SyncUrgency::Normal };
-                flow_sync.flow_exchange.push_change(change, urgency);
+                flow_sync.flow_sync_state_machine.push_change(change, urgency);
             }
         }
-        flow_sync.flow_exchange.set_installed_tables_log_index(installed);
-        while let Some(dump) = flow_sync.flow_exchange.next_dump_request() {
+        flow_sync.flow_sync_state_machine.set_installed_tables_log_index(installed);
+        while let Some(dump) = flow_sync.flow_sync_state_machine.next_dump_request() {
             let (piece, next) =
                 self.flow_table.dump_batch(dump.flow_table_start_slot, FLOW_TABLE_SLOTS_PER_SYNC_BATCH);
             let piece: Vec<_> = piece
                 .filter(|r| dump.groups.contains(&group_of_service(r.key.service)))
                 .map(|r| Change::Upsert(*r))
                 .collect();
-            flow_sync.flow_exchange.queue_dump_batch(&dump, piece, next);
+            flow_sync.flow_sync_state_machine.queue_dump_batch(&dump, piece, next);
         }
         let blocked = |theirs: &[GroupOwnership]| {
             theirs
                 .iter()
                 .any(|t| owned.iter().any(|o| o.group == t.group && o.ownership_epoch < t.ownership_epoch))
         };
-        while let Some(work) = flow_sync.flow_exchange.poll_received_changes(blocked) {
+        while let Some(work) = flow_sync.flow_sync_state_machine.poll_received_changes(blocked) {
             note(describe_received_flow_changes(&work));
             self.flow_table
                 .apply_changes(&work, group_of_service, |group| owns(group) && !active.contains(&group));
-            flow_sync.flow_exchange.mark_changes_applied(work.peer, now);
+            flow_sync.flow_sync_state_machine.mark_changes_applied(work.peer, now);
         }
-        flow_sync.flow_exchange.handle_timeout(now);
+        flow_sync.flow_sync_state_machine.handle_timeout(now);
         let mut out = Vec::new();
         while let Some(OutgoingDatagram { to, kind, associated_data: context, plaintext: bytes }) =
-            flow_sync.flow_exchange.poll_transmit(now)
+            flow_sync.flow_sync_state_machine.poll_transmit(now)
         {
             if kind == MessageKind::Flows {
                 let process = context[context.len() - 16..].try_into().expect("ends with a session");
@@ -139,13 +142,17 @@ impl Machine {
                 },
             ));
         }
-        let caught_up = flow_sync.flow_exchange.peer_statuses(now).into_iter().filter(|p| p.caught_up);
+        let caught_up =
+            flow_sync.flow_sync_state_machine.peer_statuses(now).into_iter().filter(|p| p.caught_up);
         flow_sync.fully_synced_peers = caught_up.map(|p| p.node).collect();
         let mut lease_core = p.lease_core.lock().expect("no panic");
         lease_core.set_synced_standbys(Some(flow_sync.fully_synced_peers.clone()));
-        lease_core.set_groups_with_synced_flows(flow_sync.flow_exchange.groups_with_synced_flows().collect());
-        lease_core
-            .set_flow_sync_source_nodes(Some(flow_sync.flow_exchange.fully_synced_source_peers().collect()));
+        lease_core.set_groups_with_synced_flows(
+            flow_sync.flow_sync_state_machine.groups_with_synced_flows().collect(),
+        );
+        lease_core.set_flow_sync_source_nodes(Some(
+            flow_sync.flow_sync_state_machine.fully_synced_source_peers().collect(),
+        ));
         drop(lease_core);
         out
     }
@@ -163,7 +170,7 @@ impl World {
             closed_flows: BTreeSet::new(),
             acknowledged_flows: BTreeMap::new(),
             latest_owner_by_group: BTreeMap::new(),
-            takeover_and_flow_counts: (0, 0),
+            takeover_and_inherited_flow_counts: (0, 0),
         });
         self.schedule_event(self.now, Event::ClientAction);
     }
@@ -317,7 +324,7 @@ impl World {
             return Ok(());
         }
         for peer in flow_sync
-            .flow_exchange
+            .flow_sync_state_machine
             .peer_statuses(now)
             .iter()
             .filter(|p| p.caught_up && p.unapplied_change_count == Some(0))
@@ -422,8 +429,8 @@ impl World {
             .values_mut()
             .for_each(|acknowledged| acknowledged.retain(|name, _| group_of_service(name.service) != group));
         if count > 0 {
-            flows.takeover_and_flow_counts.0 += 1;
-            flows.takeover_and_flow_counts.1 += count;
+            flows.takeover_and_inherited_flow_counts.0 += 1;
+            flows.takeover_and_inherited_flow_counts.1 += count;
         }
         Ok(())
     }
@@ -543,7 +550,10 @@ mod tests {
                     "seed {seed}, {owner} died:\n{}",
                     w.transcript.join("\n")
                 );
-                assert!(w.client_flows.as_ref().unwrap().takeover_and_flow_counts.1 > 0, "seed {seed}");
+                assert!(
+                    w.client_flows.as_ref().unwrap().takeover_and_inherited_flow_counts.1 > 0,
+                    "seed {seed}"
+                );
             }
         }
     }
@@ -569,8 +579,10 @@ mod tests {
         let (mut times, mut flows) = (0, 0);
         for seed in 1..=60 {
             if let Some(seen) = run_seed(seed, false).0.client_flows {
-                (times, flows) =
-                    (times + seen.takeover_and_flow_counts.0, flows + seen.takeover_and_flow_counts.1);
+                (times, flows) = (
+                    times + seen.takeover_and_inherited_flow_counts.0,
+                    flows + seen.takeover_and_inherited_flow_counts.1,
+                );
             }
         }
         assert!(times >= 10 && flows >= 50, "{times} times, {flows} flows");

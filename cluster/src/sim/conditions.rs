@@ -4,7 +4,7 @@ use super::time::{MS, SimTime};
 
 /// The loss and latency of the network, and the latency of the disks.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct SimConditions {
+pub struct NetworkAndDiskConditions {
     /// The datagram loss rate in ppm.
     pub loss_ppm: u32,
     /// The datagram duplication rate in ppm.
@@ -23,9 +23,9 @@ pub struct SimConditions {
     pub max_slow_fsync: SimTime,
 }
 
-impl SimConditions {
+impl NetworkAndDiskConditions {
     /// A lossless network and fast disks.
-    pub const HEALTHY: SimConditions = SimConditions {
+    pub const HEALTHY: NetworkAndDiskConditions = NetworkAndDiskConditions {
         loss_ppm: 0,
         duplicate_ppm: 0,
         delay: MS / 2,

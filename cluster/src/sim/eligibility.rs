@@ -169,7 +169,7 @@ fn owner_with_hung_table_installer_loses_its_group() {
         let mut w = form_cluster(seed, &PAIR_AND_WITNESS, 1).unwrap();
         w.run_for(3 * SECOND).unwrap();
         let owner = w.group_owner(TEST_GROUP_ID).unwrap();
-        w.machine(owner).table_installer_hangs = true;
+        w.machine(owner).forwarding_table_installer_hangs = true;
         apply_document(&mut w, test_document(1, 2));
         w.run_for(4 * SECOND).unwrap();
         assert_eq!(w.group_owner(TEST_GROUP_ID), Some(owner), "seed {seed}: the group moved too early");

@@ -6,14 +6,14 @@ use std::fmt;
 
 use komainu_proto::domain::{GroupId, Role};
 
-use super::conditions::SimConditions;
+use super::conditions::NetworkAndDiskConditions;
 use super::machine::Machine;
 use super::plan::{Action, FaultPlan};
 use super::readiness::BackendPaths;
 use super::time::{MS, SimTime};
 use super::world::World;
 use crate::core::Request;
-use crate::pair::PairPolicy;
+use crate::pair::TwoNodePartitionPolicy;
 use crate::timing::Timing;
 
 /// How long the cluster may take to recover after the last fault.
@@ -346,7 +346,7 @@ fn perform_fault_plan_action(w: &mut World, plan: &FaultPlan, action: &Action) -
             w.log(*node, || format!("{} its gateway", if gone { "loses" } else { "finds" }));
         }
         Action::LoseDisk { node }
-            if plan.pair_policy == Some(PairPolicy::Availability)
+            if plan.pair_policy == Some(TwoNodePartitionPolicy::Availability)
                 && super::pairs::pair_can_lose_a_disk(w) =>
         {
             w.log(*node, || "loses its disk".to_owned());
@@ -381,7 +381,7 @@ fn can_lose_a_disk(w: &World) -> bool {
 fn stop_faults(w: &mut World) -> Result<(), String> {
     w.log(0, || "all faults stop".to_owned());
     w.stop_client_flows();
-    w.network_and_disk_conditions = SimConditions::HEALTHY;
+    w.network_and_disk_conditions = NetworkAndDiskConditions::HEALTHY;
     w.restore_links();
     let ids: Vec<u64> = w.machines.keys().copied().collect();
     for id in ids {

@@ -19,13 +19,13 @@ use crate::time::Instant;
 /// The flow synchronisation state of one process.
 #[derive(Debug)]
 pub struct FlowSyncState {
-    pub(super) flow_exchange: FlowSyncStateMachine,
+    pub(super) flow_sync_state_machine: FlowSyncStateMachine,
     pub(super) session_id: SessionId,
     /// Number of datagrams sent so far.
     pub(super) sent_datagrams: u64,
     pub(super) next_flow_table_check_at: Instant,
     /// The peer list comes from the cluster state at this Raft log index.
-    pub(super) sync_peers_updated_at_index: Option<u64>,
+    pub(super) peer_list_log_index: Option<u64>,
     pub(super) owned_groups: Vec<GroupOwnership>,
     /// The session ID of each peer's process. This node sends its flows to that process.
     pub(super) peer_sessions: BTreeMap<NodeId, SessionId>,
@@ -64,7 +64,7 @@ pub struct SimulatedClientFlows {
     pub(super) latest_owner_by_group: BTreeMap<GroupId, (u64, NodeId)>,
     /// Two counters: takeovers with acknowledged flows, and the total number of those flows. A
     /// takeover counts if the new owner had acknowledged at least one flow.
-    pub takeover_and_flow_counts: (u64, u64),
+    pub takeover_and_inherited_flow_counts: (u64, u64),
 }
 
 /// Returns the flows of a group.
@@ -84,11 +84,11 @@ impl FlowSyncState {
         session[8..].copy_from_slice(&generation.to_be_bytes());
         let session = SessionId(session);
         FlowSyncState {
-            flow_exchange: FlowSyncStateMachine::new(node, session),
+            flow_sync_state_machine: FlowSyncStateMachine::new(node, session),
             session_id: session,
             sent_datagrams: 0,
             next_flow_table_check_at: Instant(0),
-            sync_peers_updated_at_index: None,
+            peer_list_log_index: None,
             owned_groups: Vec::new(),
             peer_sessions: BTreeMap::new(),
             fully_synced_peers: Vec::new(),
@@ -102,21 +102,27 @@ impl FlowSyncState {
             // earlier process on this node.
             if sealed.associated_data == flow_datagram_associated_data(me, self.session_id) {
                 let data = DataDatagram::decode(&sealed.bytes).expect("the flow data decodes");
-                self.flow_exchange.handle_data_datagram(sealed.session_id, data, now);
+                self.flow_sync_state_machine.handle_data_datagram(sealed.session_id, data, now);
             }
         } else if sealed.associated_data == ack_report_associated_data(me) {
             let report = AckReport::decode(&sealed.bytes).expect("the report decodes");
-            self.flow_exchange.handle_ack_report(sealed.session_id, sealed.sequence_number, report, now);
+            self.flow_sync_state_machine.handle_ack_report(
+                sealed.session_id,
+                sealed.sequence_number,
+                report,
+                now,
+            );
         }
     }
 
     pub(super) fn is_deadline_reached(&self, now: Instant) -> bool {
-        self.next_flow_table_check_at <= now || self.flow_exchange.next_deadline().is_some_and(|at| at <= now)
+        self.next_flow_table_check_at <= now
+            || self.flow_sync_state_machine.next_deadline().is_some_and(|at| at <= now)
     }
 
     /// Returns when flow synchronisation must run next.
     pub fn next_deadline(&self) -> Instant {
-        self.flow_exchange
+        self.flow_sync_state_machine
             .next_deadline()
             .map_or(self.next_flow_table_check_at, |at| at.min(self.next_flow_table_check_at))
     }

@@ -12,7 +12,7 @@ use crate::store::Store as _;
 
 /// The times at which a monitor process reports the daemon's exit. Each time is an offset from the
 /// first attempt.
-const DEATH_NOTICE_SEND_TIMES: [SimTime; 4] = [0, MS, 3 * MS, 7 * MS];
+const CRASH_NOTIFICATION_SEND_OFFSETS: [SimTime; 4] = [0, MS, 3 * MS, 7 * MS];
 
 impl World {
     /// Starts a node's process.
@@ -95,8 +95,8 @@ impl World {
         for (to, _) in &dead.death_notice.recipients {
             self.send_datagram(node, to.0, IncomingMessage::DeathNotice(bytes.clone()));
         }
-        if let Some(next) = DEATH_NOTICE_SEND_TIMES.get(turn + 1) {
-            let at = t + next - DEATH_NOTICE_SEND_TIMES[turn];
+        if let Some(next) = CRASH_NOTIFICATION_SEND_OFFSETS.get(turn + 1) {
+            let at = t + next - CRASH_NOTIFICATION_SEND_OFFSETS[turn];
             self.schedule_event(
                 at,
                 Event::MonitorHandlesDaemonExit { node, dead_process: dead, step: turn + 1 },

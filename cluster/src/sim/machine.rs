@@ -11,10 +11,10 @@ use super::flow_sync::FlowSyncState;
 use super::pause_evidence::PauseDetectionState;
 use super::time::SimTime;
 use crate::api::{LeaseUpdate, NodeIdentity};
-use crate::core::{ClockReading, Config, Peer, RaftCore};
+use crate::core::{ClockReading, Config, Peer, RaftStateMachine};
 use crate::flowsync::model::SimFlowTable;
-use crate::lease::{LeaseCore, PreparedDeathNotice};
-use crate::pair::PairPolicy;
+use crate::lease::{LeaseStateMachine, PreparedDeathNotice};
+use crate::pair::TwoNodePartitionPolicy;
 use crate::raft::{RaftId, StoreWrite};
 use crate::store::{MemoryStore, Store};
 use crate::time::Instant;
@@ -68,11 +68,11 @@ pub struct Machine {
     /// The log index of the forwarding tables installed in the data path.
     pub installed_log_index: u64,
     /// Whether the thread that installs tables hangs.
-    pub table_installer_hangs: bool,
+    pub forwarding_table_installer_hangs: bool,
     /// Whether the node is eligible to own a group.
     pub is_eligible_to_own: bool,
     /// The node's policy in a two-node cluster.
-    pub pair_policy: PairPolicy,
+    pub pair_policy: TwoNodePartitionPolicy,
     /// Whether the last applied cluster state indicates standalone mode.
     pub is_standalone_mode: bool,
     /// The simulated time at which the process was started.
@@ -92,7 +92,7 @@ pub struct RunningNetworkProbe {
     /// The number of requests still to send.
     pub requests_left: u32,
     /// A probed address for which another machine replied, if any.
-    pub address_answered_by_other: Option<std::net::IpAddr>,
+    pub address_claimed_by_another_machine: Option<std::net::IpAddr>,
 }
 
 /// A running process.
@@ -100,15 +100,15 @@ pub struct Process {
     /// The random ID of the process.
     pub instance_id: u64,
     /// The Raft state machine.
-    pub raft_core: RaftCore,
+    pub raft_core: RaftStateMachine,
     /// The heartbeat and lease state machine.
-    pub lease_core: Arc<Mutex<LeaseCore>>,
+    pub lease_core: Arc<Mutex<LeaseStateMachine>>,
     /// The flow synchronisation state, if the run has flows.
     pub flow_sync: Option<FlowSyncState>,
     /// Pending disk writes in order, each with its simulated completion time.
     pub pending_writes: VecDeque<(StoreWrite, SimTime)>,
     /// The Raft log index of the newest forwarding tables that were scheduled for installation.
-    pub scheduled_tables_log_index: u64,
+    pub newest_forwarding_tables_log_index: u64,
     /// The log index of the last cluster state that the simulator inspected.
     pub applied_log_index: u64,
     /// The Raft status that was last written to the transcript, as (is leader, term, voters).
@@ -156,9 +156,9 @@ impl Machine {
             messages_while_frozen: VecDeque::new(),
             wake_at: None,
             installed_log_index: 0,
-            table_installer_hangs: false,
+            forwarding_table_installer_hangs: false,
             is_eligible_to_own: true,
-            pair_policy: PairPolicy::Safety,
+            pair_policy: TwoNodePartitionPolicy::Safety,
             is_standalone_mode: false,
             process_started_at: 0,
             last_quorum_contact_at: 0,
@@ -234,7 +234,7 @@ impl Machine {
             lease_core,
             flow_sync: None,
             pending_writes: VecDeque::new(),
-            scheduled_tables_log_index: 0,
+            newest_forwarding_tables_log_index: 0,
             applied_log_index: 0,
             last_logged_raft_role: (false, 0, Vec::new()),
         });
@@ -252,7 +252,7 @@ impl Machine {
         core.voters().collect()
     }
 
-    fn build_raft_core(&self, mut disk: MemoryStore, t: SimTime, seed: u64) -> RaftCore {
+    fn build_raft_core(&self, mut disk: MemoryStore, t: SimTime, seed: u64) -> RaftStateMachine {
         let config = Config {
             identity: self.identity.clone(),
             version: "sim".to_owned(),
@@ -264,7 +264,7 @@ impl Machine {
             two_node_partition_policy: self.pair_policy,
         };
         let restored = disk.load().expect("memory can be read");
-        RaftCore::start(config, restored, self.now(t)).expect("the store is in order")
+        RaftStateMachine::start(config, restored, self.now(t)).expect("the store is in order")
     }
 
     /// Returns the lease's epoch if the data path answers for the group at the simulated time `t`.

@@ -165,7 +165,7 @@ impl World {
                 self.set_service_network_probing(node, on);
                 Ok(())
             }
-            Output::OrphanedChanges(orphaned) => {
+            Output::DiscardedConfigChanges(orphaned) => {
                 let who = orphaned.changes.iter().map(|r| r.who.clone()).collect();
                 self.save_orphaned_changes(node, who);
                 Ok(())
@@ -179,8 +179,8 @@ impl World {
                 let index = state.index;
                 let before = std::mem::replace(&mut p.applied_log_index, index);
                 machine.is_standalone_mode = state.solo.is_some();
-                if index > p.scheduled_tables_log_index && machine.identity.role == Role::Balancer {
-                    p.scheduled_tables_log_index = index;
+                if index > p.newest_forwarding_tables_log_index && machine.identity.role == Role::Balancer {
+                    p.newest_forwarding_tables_log_index = index;
                     self.schedule_event(
                         t + duration,
                         Event::TablesInstalled { node, generation, log_index: index },

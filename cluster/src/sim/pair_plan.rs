@@ -2,14 +2,14 @@
 
 use komainu_proto::domain::Role;
 
-use super::conditions::SimConditions;
+use super::conditions::NetworkAndDiskConditions;
 use super::plan::{
     Action, FaultPlan, FaultPlanStep, MAX_DRIFT_PPM, random_drift_ppm, random_exit_notification_delay,
     random_nic_queue_len, seed_has_client_flows, seed_is_active_active,
 };
 use super::random::Random;
 use super::time::MS;
-use crate::pair::PairPolicy;
+use crate::pair::TwoNodePartitionPolicy;
 use crate::timing::Profile;
 
 /// The fault kinds for a pair, each with its maximum relative weight.
@@ -54,8 +54,12 @@ impl FaultPlan {
         let r = &mut random;
         let world = r.next_u64();
         let some = |r: &mut Random, n: u64| if r.below(2) == 0 { 0 } else { r.below(n) };
-        let policy = if r.below(4) == 0 { PairPolicy::Safety } else { PairPolicy::Availability };
-        let conditions = SimConditions {
+        let policy = if r.below(4) == 0 {
+            TwoNodePartitionPolicy::Safety
+        } else {
+            TwoNodePartitionPolicy::Availability
+        };
+        let conditions = NetworkAndDiskConditions {
             loss_ppm: some(r, 150_000) as u32,
             duplicate_ppm: some(r, 100_000) as u32,
             delay: r.between(MS / 10, 3 * MS),

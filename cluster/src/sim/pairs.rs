@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 
 use komainu_proto::domain::{GroupId, NodeId};
 
-use super::conditions::SimConditions;
+use super::conditions::NetworkAndDiskConditions;
 use super::event::{Event, IncomingMessage};
 use super::machine::{Machine, RunningNetworkProbe};
 use super::time::{MS, SimTime};
 use super::world::World;
-use crate::pair::{self, PairPolicy, ProbeResult};
+use crate::pair::{self, ProbeResult, TwoNodePartitionPolicy};
 
 /// Number of requests in one probe. The probe ends one request interval after the last request.
 const REQUESTS_PER_NETWORK_PROBE: u32 = 4;
@@ -23,7 +23,7 @@ const MAX_SPLIT_BRAIN_TIME_WITH_LOSS: SimTime = 4_000 * MS;
 
 impl World {
     /// Configures the machines as a pair that also sends heartbeats over the service network.
-    pub fn configure_pair(&mut self, policy: PairPolicy) {
+    pub fn configure_pair(&mut self, policy: TwoNodePartitionPolicy) {
         self.service_network.carries_backup_heartbeats = true;
         for m in self.machines.values_mut() {
             m.pair_policy = policy;
@@ -81,7 +81,7 @@ impl World {
     }
 
     fn is_split_brain_allowed(&mut self) -> bool {
-        if self.machines.values().any(|m| m.pair_policy != PairPolicy::Availability) {
+        if self.machines.values().any(|m| m.pair_policy != TwoNodePartitionPolicy::Availability) {
             return false;
         }
         self.track_pair_connectivity();
@@ -95,7 +95,7 @@ impl World {
         if groups.iter().any(twice) {
             self.service_network.longest_split_brain = self.service_network.longest_split_brain.max(met);
         }
-        met <= if self.network_and_disk_conditions == SimConditions::HEALTHY {
+        met <= if self.network_and_disk_conditions == NetworkAndDiskConditions::HEALTHY {
             MAX_SPLIT_BRAIN_TIME
         } else {
             MAX_SPLIT_BRAIN_TIME_WITH_LOSS
@@ -125,7 +125,7 @@ impl World {
         machine.service_network_probe = on.then_some(RunningNetworkProbe {
             started_at: began,
             requests_left: REQUESTS_PER_NETWORK_PROBE,
-            address_answered_by_other: None,
+            address_claimed_by_another_machine: None,
         });
         if on && idle {
             self.schedule_event(t + 1, Event::NetworkProbeStep { node, generation });
@@ -156,7 +156,7 @@ impl World {
                     && m.data_path_leases.keys().any(|g| m.valid_lease_epoch(*g, t).is_some())
             };
             if heard && self.machines.iter().any(answers) {
-                probe.address_answered_by_other = Some(std::net::IpAddr::from([10, 1, 0, 1]));
+                probe.address_claimed_by_another_machine = Some(std::net::IpAddr::from([10, 1, 0, 1]));
             }
             let machine = self.machine(node);
             machine.service_network_probe = Some(probe);
@@ -172,10 +172,10 @@ impl World {
         machine.service_network_probe = Some(RunningNetworkProbe {
             started_at: now.monotonic,
             requests_left: REQUESTS_PER_NETWORK_PROBE,
-            address_answered_by_other: None,
+            address_claimed_by_another_machine: None,
         });
         let Some(p) = &mut machine.process else { return Ok(()) };
-        let (began, claimed) = (probe.started_at, probe.address_answered_by_other);
+        let (began, claimed) = (probe.started_at, probe.address_claimed_by_another_machine);
         let result = ProbeResult {
             started_at: began,
             ended_at: now.monotonic,
@@ -198,7 +198,7 @@ impl World {
         );
     }
 
-    pub(super) fn handle_orphaned_changes_saved(
+    pub(super) fn handle_discarded_config_save_result(
         &mut self,
         node: u64,
         generation: u64,
@@ -216,7 +216,7 @@ impl World {
         }
         let now = machine.now(t);
         let Some(p) = &mut machine.process else { return Ok(()) };
-        p.raft_core.handle_orphaned_changes_saved(true, now);
+        p.raft_core.handle_discarded_config_save_result(true, now);
         self.invariant_checker.record_discarded_config_changes(who.into_iter());
         self.process_node_outputs(node)
     }
@@ -311,7 +311,7 @@ mod tests {
     const PEER_TIMEOUT: SimTime = 180 * MS;
     const MAX_FAILOVER_TIME: SimTime = PEER_TIMEOUT + 100 * MS;
 
-    fn form_pair(seed: u64, policy: PairPolicy) -> World {
+    fn form_pair(seed: u64, policy: TwoNodePartitionPolicy) -> World {
         let mut w = World::new(seed, &[Role::Balancer, Role::Balancer], Timing::default());
         w.verbose = true;
         w.configure_pair(policy);
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn survivor_enters_standalone_mode_and_peer_rejoins() {
         for seed in 0..20 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             w.power_off(owner);
@@ -374,7 +374,7 @@ mod tests {
     fn pair_failover_takes_three_disk_writes() {
         for fsync in [60, 200, 1_000] {
             for seed in 0..10 {
-                let mut w = form_pair(seed, PairPolicy::Availability);
+                let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
                 let owner = w.group_owner(TEST_GROUP_ID).unwrap();
                 w.machines.values_mut().for_each(|m| m.fsync_duration_override = Some(fsync * MS));
                 w.power_off(owner);
@@ -400,7 +400,7 @@ mod tests {
     /// Forms a pair without a gateway, and waits until the owner is also the leader. If the owner
     /// were a follower, it would have to wait for its own lease to expire after the leader's death.
     fn pair_with_owner_as_leader(seed: u64) -> World {
-        let mut w = form_pair(seed, PairPolicy::Availability);
+        let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
         w.service_network.nodes_without_gateway.extend([1, 2]);
         let leads =
             |w: &World| w.group_owner(TEST_GROUP_ID).is_some() && w.group_owner(TEST_GROUP_ID) == w.leader();
@@ -472,7 +472,7 @@ mod tests {
     #[test]
     fn cutting_only_the_cluster_network_causes_no_failover() {
         for seed in 0..10 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             w.cut_links.extend([(1, 2), (2, 1)]);
             let until = w.now + 3_000 * MS;
@@ -486,7 +486,7 @@ mod tests {
     #[test]
     fn survivor_waits_until_it_reaches_the_gateway() {
         for seed in 0..10 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             w.power_off(owner);
@@ -508,7 +508,7 @@ mod tests {
     #[test]
     fn restarted_standalone_node_waits_while_its_peer_answers() {
         for seed in 0..20 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             w.power_off(owner);
@@ -550,7 +550,7 @@ mod tests {
     #[test]
     fn partitioned_pair_merges_without_losing_changes() {
         for seed in 0..20 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             w.split_pair();
             assert!(
                 w.run_until(w.now + 2_000 * MS, |w| w.is_standalone(1) && w.is_standalone(2)).unwrap(),
@@ -589,7 +589,7 @@ mod tests {
     #[test]
     fn safety_policy_makes_survivor_wait_until_forced() {
         for seed in 0..10 {
-            let mut w = form_pair(seed, PairPolicy::Safety);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Safety);
             let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             assert!(w.force_standalone(other).unwrap_err().contains("is reachable"));
@@ -615,7 +615,7 @@ mod tests {
     fn safety_policy_lets_peer_continue_after_graceful_shutdown() {
         for seed in 0..20 {
             for stops_owner in [true, false] {
-                let mut w = form_pair(seed, PairPolicy::Safety);
+                let mut w = form_pair(seed, TwoNodePartitionPolicy::Safety);
                 let owner = w.group_owner(TEST_GROUP_ID).unwrap();
                 let stopped = if stops_owner { owner } else { 3 - owner };
                 w.node_process(stopped).unwrap().lease_core.lock().unwrap().set_stepping_down(true);
@@ -639,7 +639,7 @@ mod tests {
     #[test]
     fn pending_witness_join_does_not_block_failover() {
         for seed in 0..10 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             let (owner, leader) = (w.group_owner(TEST_GROUP_ID).unwrap(), w.leader().unwrap());
             let node = Machine::new(3, Role::Witness, &[1, 2, 3], Timing::default()).identity;
             w.submit_request(leader, Request::Join { node, requested_by: "ann".to_owned() }).unwrap();
@@ -659,7 +659,7 @@ mod tests {
     #[test]
     fn standalone_changes_are_saved_as_orphaned_after_restart() {
         for seed in 0..20 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             w.split_pair();
             assert!(
                 w.run_until(w.now + 2_000 * MS, |w| w.is_standalone(1) && w.is_standalone(2)).unwrap(),
@@ -738,7 +738,7 @@ mod tests {
     #[test]
     fn pair_recovers_from_a_lost_disk() {
         for seed in 0..10 {
-            let mut w = form_pair(seed, PairPolicy::Availability);
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             w.power_off(owner);
             w.machine(owner).disk.simulate_disk_loss();

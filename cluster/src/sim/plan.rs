@@ -5,11 +5,11 @@ use std::fmt;
 
 use komainu_proto::domain::Role;
 
-use super::conditions::SimConditions;
+use super::conditions::NetworkAndDiskConditions;
 use super::event::MAX_BACKLOG_DATAGRAMS;
 use super::random::Random;
 use super::time::{MS, SimTime};
-use crate::pair::PairPolicy;
+use crate::pair::TwoNodePartitionPolicy;
 use crate::timing::Profile;
 
 /// The fault kinds, each with its maximum relative weight.
@@ -225,13 +225,13 @@ pub struct FaultPlan {
     /// The number of VIP groups.
     pub group_count: u32,
     /// The network and disk conditions during the fault phase.
-    pub conditions: SimConditions,
+    pub conditions: NetworkAndDiskConditions,
     /// The drift of each node's clock, in ppm.
     pub drift_ppm: Vec<i64>,
     /// The timing profile for heartbeats, leases and elections.
     pub timing_profile: Profile,
     /// The pair policy, if the run simulates a two-node cluster without a witness.
-    pub pair_policy: Option<PairPolicy>,
+    pub pair_policy: Option<TwoNodePartitionPolicy>,
     /// Whether clients create flows that are synchronised to the standbys.
     pub has_flows: bool,
     /// Whether the first group is `all_active`.
@@ -257,7 +257,7 @@ impl FaultPlan {
             3 => vec![Role::Balancer, Role::Balancer, Role::Witness, Role::Balancer, Role::Witness],
             _ => vec![Role::Balancer, Role::Balancer, Role::Witness],
         };
-        let conditions = SimConditions {
+        let conditions = NetworkAndDiskConditions {
             loss_ppm: some(r, 200_000) as u32,
             duplicate_ppm: some(r, 100_000) as u32,
             delay: r.between(MS / 10, 3 * MS),

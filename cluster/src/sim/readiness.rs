@@ -232,7 +232,7 @@ mod tests {
             let standbys: Vec<u64> = (1..=3).filter(|node| *node != owner).collect();
             let (faulty, working) = (standbys[position], standbys[1 - position]);
             let failure = ReadinessMeasurement {
-                visible_only_to_owner: true,
+                only_owner_can_detect_failure: true,
                 ..ReadinessMeasurement::with_failing_services(ReadinessSignal::RouteIpv4, 1)
             };
             let now = w.machines[&faulty].clock_at_sim_time(w.now);

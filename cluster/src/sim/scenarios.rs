@@ -3,7 +3,7 @@
 
 use komainu_proto::domain::{GroupId, NodeId, Role};
 
-use super::conditions::SimConditions;
+use super::conditions::NetworkAndDiskConditions;
 use super::event::MAX_BACKLOG_DATAGRAMS;
 use super::machine::Machine;
 use super::time::{MS, SimTime};
@@ -37,7 +37,7 @@ fn longest_outage(w: &mut World, duration: SimTime) -> SimTime {
     longest
 }
 
-fn compare_transcript(w: &mut World, name: &str) {
+fn assert_transcript_matches_golden_file(w: &mut World, name: &str) {
     // Strip the timestamps before comparing the transcripts, because only the order of events
     // matters.
     let lines: Vec<&str> =
@@ -56,24 +56,24 @@ fn compare_transcript(w: &mut World, name: &str) {
 #[test]
 fn election_matches_transcript() {
     let mut w = form_test_cluster(7, &PAIR_AND_WITNESS, 1);
-    w.restart_transcript();
+    w.clear_transcript_and_remove_latency();
     let owner = w.group_owner(TEST_GROUP_ID).unwrap();
     w.kill_node(owner);
     w.run_for(500 * MS).unwrap();
     assert_ne!(w.group_owner(TEST_GROUP_ID).unwrap(), owner);
-    compare_transcript(&mut w, "election");
+    assert_transcript_matches_golden_file(&mut w, "election");
 }
 
 #[test]
 fn handover_matches_transcript() {
     let mut w = form_test_cluster(7, &PAIR_AND_WITNESS, 1);
-    w.restart_transcript();
+    w.clear_transcript_and_remove_latency();
     let owner = w.group_owner(TEST_GROUP_ID).unwrap();
     let leader = w.leader().unwrap();
     w.switchover(leader, "g0", None).unwrap();
     w.run_for(200 * MS).unwrap();
     assert_ne!(w.group_owner(TEST_GROUP_ID).unwrap(), owner);
-    compare_transcript(&mut w, "hand_over");
+    assert_transcript_matches_golden_file(&mut w, "hand_over");
 }
 
 #[test]
@@ -82,12 +82,12 @@ fn leadership_follows_ownership() {
     let leader = w.leader().unwrap();
     w.switchover(leader, "g0", None).unwrap();
     w.run_for(200 * MS).unwrap();
-    w.restart_transcript();
+    w.clear_transcript_and_remove_latency();
     let owner = w.group_owner(TEST_GROUP_ID).unwrap();
     assert_ne!(w.leader(), Some(owner));
     assert_eq!(longest_outage(&mut w, 5_000 * MS), 0);
     assert_eq!(w.leader(), Some(owner));
-    compare_transcript(&mut w, "leadership_follows_ownership");
+    assert_transcript_matches_golden_file(&mut w, "leadership_follows_ownership");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn failover_takes_little_more_than_an_election() {
 
 /// Kills the owner's process and measures the outage, once for each of 60 seeds. Returns the
 /// outages in ascending order.
-fn outages_after_death(die: impl Fn(&mut World, u64)) -> Vec<SimTime> {
+fn measure_outages_after_owner_crash(die: impl Fn(&mut World, u64)) -> Vec<SimTime> {
     let gap = |seed: u64| {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
         w.run_for(seed * 3 * MS / 2).unwrap();
@@ -131,13 +131,13 @@ fn outages_after_death(die: impl Fn(&mut World, u64)) -> Vec<SimTime> {
 
 #[test]
 fn death_notice_skips_waiting_for_the_vote_promise() {
-    let gaps = outages_after_death(|w, owner| w.kill_with_death_notice(owner, MS / 5));
+    let gaps = measure_outages_after_owner_crash(|w, owner| w.kill_with_death_notice(owner, MS / 5));
     assert!(gaps[30] <= 30 * MS && gaps[59] <= 60 * MS, "{gaps:?}");
 }
 
 #[test]
 fn failover_succeeds_if_one_voter_misses_the_death_notice() {
-    let gaps = outages_after_death(|w, owner| {
+    let gaps = measure_outages_after_owner_crash(|w, owner| {
         w.cut_links.insert((owner, 3));
         w.kill_with_death_notice(owner, MS / 5);
     });
@@ -544,13 +544,13 @@ fn stopping_the_owner_on_a_busy_machine_loses_no_datagram() {
     for seed in 0..30 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
         let owner = w.group_owner(TEST_GROUP_ID).unwrap();
-        w.network_and_disk_conditions = SimConditions {
+        w.network_and_disk_conditions = NetworkAndDiskConditions {
             delay: 4 * MS,
             fsync_duration: 15 * MS,
             loss_ppm: 10_000,
             late_datagram_ppm: 50_000,
             max_late_delay: 12 * MS,
-            ..SimConditions::HEALTHY
+            ..NetworkAndDiskConditions::HEALTHY
         };
         w.run_for(2_300 * MS + seed * 31 * MS).unwrap();
         let unserved = outage_during_shutdown(&mut w, owner);
@@ -565,7 +565,7 @@ fn switchover_waits_for_a_slow_disk_without_losing_traffic() {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
         let (owner, leader) = (w.group_owner(TEST_GROUP_ID).unwrap(), w.leader().unwrap());
         w.network_and_disk_conditions =
-            SimConditions { fsync_duration: 1_500 * MS, ..SimConditions::HEALTHY };
+            NetworkAndDiskConditions { fsync_duration: 1_500 * MS, ..NetworkAndDiskConditions::HEALTHY };
         w.switchover(leader, "g0", None).unwrap();
         for _ in 0..60_000 {
             w.run_for(MS / 10).unwrap();

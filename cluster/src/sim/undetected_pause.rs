@@ -19,7 +19,7 @@ use crate::time::Instant;
 
 /// The maximum age of a clock sample, in lease durations. A sample compares two clocks through the
 /// timestamps of a heartbeat and its reply. Clock drift makes older samples unreliable.
-const CLOCK_SAMPLE_MAX_LEASE_PERIODS: u32 = 2;
+const CLOCK_SAMPLE_LIFETIME_IN_LEASES: u32 = 2;
 
 impl Machine {
     /// Returns whether the machine may still wrongly consider itself an owner or the leader.
@@ -51,11 +51,11 @@ impl Machine {
             let clock_jumped =
                 self.pause_detection.echoed_timestamps_by_peer.get(&beat.instance_id).is_some_and(
                     |(stamp, answered)| {
-                        now.duration_since(*stamp) < lease * CLOCK_SAMPLE_MAX_LEASE_PERIODS
+                        now.duration_since(*stamp) < lease * CLOCK_SAMPLE_LIFETIME_IN_LEASES
                             && ahead(beat.sent_at, now) - ahead(*answered, *stamp) >= lease.as_nanos() as i128
                     },
                 );
-            let is_same_timeline = (beat.cluster_id, beat.log_timeline_id) == (cluster, timeline);
+            let is_same_timeline = (beat.cluster_id, beat.raft_log_history_id) == (cluster, timeline);
             let replaced = beat.is_leader && beat.term > pause.raft_term_at_pause
                 || beat.held_leases.iter().any(|(own, _)| {
                     self.valid_lease_epoch(own.group, t).is_some_and(|epoch| epoch < own.ownership_epoch)
@@ -85,7 +85,7 @@ impl World {
     /// Marks the VM pause of `node` as detected if the last heartbeat revealed the pause. From then
     /// on, the invariant checks no longer tolerate the node as a second owner. Call this after the
     /// node has handled the heartbeat.
-    pub(super) fn clear_pause_once_detected(&mut self, node: u64) -> Result<(), String> {
+    pub(super) fn update_vm_pause_detection(&mut self, node: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);
         if !std::mem::take(&mut machine.pause_detection.pause_detected) {

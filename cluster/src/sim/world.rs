@@ -8,7 +8,7 @@ use komainu_proto::domain::{Announce, Document, Group, GroupId, NodeId, Role};
 use raft::eraftpb::MessageType;
 
 use super::check::InvariantChecker;
-use super::conditions::SimConditions;
+use super::conditions::NetworkAndDiskConditions;
 use super::event::{Event, IncomingMessage, MAX_BACKLOG_DATAGRAMS};
 use super::flow_sync::SimulatedClientFlows;
 use super::machine::{Machine, Process};
@@ -33,7 +33,7 @@ pub struct World {
     /// The machines by node ID.
     pub machines: BTreeMap<u64, Machine>,
     /// The network and disk conditions.
-    pub network_and_disk_conditions: SimConditions,
+    pub network_and_disk_conditions: NetworkAndDiskConditions,
     /// The cut links, as (source, destination) pairs.
     pub cut_links: BTreeSet<(u64, u64)>,
     /// The service network, which is only simulated for two-node clusters.
@@ -90,7 +90,7 @@ impl World {
             now: 0,
             random: Random(seed),
             machines,
-            network_and_disk_conditions: SimConditions::HEALTHY,
+            network_and_disk_conditions: NetworkAndDiskConditions::HEALTHY,
             cut_links: BTreeSet::new(),
             service_network: ServiceNetwork::default(),
             removed_nodes: BTreeSet::new(),
@@ -123,11 +123,11 @@ impl World {
 
     /// Clears the transcript and removes all network and disk latency. The order of later events
     /// then depends only on the nodes' timers.
-    pub fn restart_transcript(&mut self) {
+    pub fn clear_transcript_and_remove_latency(&mut self) {
         self.transcript.clear();
         self.transcript_start = self.now;
         self.network_and_disk_conditions =
-            SimConditions { delay: 1, fsync_duration: 1, ..SimConditions::HEALTHY };
+            NetworkAndDiskConditions { delay: 1, fsync_duration: 1, ..NetworkAndDiskConditions::HEALTHY };
     }
 
     /// Runs until the simulated time `until`, or until `done` returns true after an event.
@@ -326,7 +326,7 @@ impl World {
                 }
                 self.deliver(to, incoming);
                 self.process_node_outputs(to)?;
-                self.clear_pause_once_detected(to)
+                self.update_vm_pause_detection(to)
             }
             Event::WriteCompleted { node, generation, write_seq: number } => {
                 self.handle_write_completed(node, generation, number)
@@ -344,7 +344,10 @@ impl World {
                 }
                 let machine = self.machine(node);
                 match &machine.process {
-                    Some(p) if machine.process_generation == generation && !machine.table_installer_hangs => {
+                    Some(p)
+                        if machine.process_generation == generation
+                            && !machine.forwarding_table_installer_hangs =>
+                    {
                         machine.installed_log_index = machine.installed_log_index.max(index);
                         p.lease_core
                             .lock()
@@ -370,7 +373,7 @@ impl World {
             Event::ClientAction => self.run_client_action(),
             Event::NetworkProbeStep { node, generation } => self.step_service_network_probe(node, generation),
             Event::OrphanedChangesSaved { node, generation, authors: who } => {
-                self.handle_orphaned_changes_saved(node, generation, who)
+                self.handle_discarded_config_save_result(node, generation, who)
             }
             Event::MonitorHandlesDaemonExit { node, dead_process: dead, step: turn } => {
                 self.step_monitor_process(node, dead, turn);
@@ -396,7 +399,7 @@ impl World {
                 while let Some(incoming) = self.machine(node).messages_while_frozen.pop_front() {
                     self.deliver(node, incoming);
                     self.process_node_outputs(node)?;
-                    self.clear_pause_once_detected(node)?;
+                    self.update_vm_pause_detection(node)?;
                 }
                 self.handle_timeouts(node);
                 self.process_node_outputs(node)
@@ -414,7 +417,7 @@ impl World {
             if lease_core.next_deadline() <= now.monotonic {
                 lease_core.handle_timeout(now.monotonic);
             }
-            p.raft_core.next_deadline_given_lease_core(&lease_core) <= now.monotonic
+            p.raft_core.next_deadline_with_leases_locked(&lease_core) <= now.monotonic
         };
         if due {
             p.raft_core.handle_timeout(now);

@@ -7,7 +7,7 @@ use super::change::{Command, CommandOutcome, Rejection};
 use super::events::{EventKind, truncate_reason};
 use super::model::State;
 use super::receiver::{
-    Alerts, MAX_ACTIVE_ALERTS, MAX_RECEIVER_SETTINGS_LEN, MAX_RECEIVERS, Receiver, ReportedAlerts,
+    Alerts, MAX_ACTIVE_ALERTS, MAX_ALERT_RECEIVERS, MAX_RECEIVER_SETTINGS_LEN, Receiver, ReportedAlerts,
 };
 
 impl Receiver {
@@ -41,8 +41,10 @@ impl State {
             ..Alerts::default()
         });
         let at = alerts.receivers.binary_search_by(|r| r.name.cmp(&receiver.name));
-        if at.is_err() && alerts.receivers.len() >= MAX_RECEIVERS {
-            return reject(format!("there are {MAX_RECEIVERS} alert receivers already; remove one first"));
+        if at.is_err() && alerts.receivers.len() >= MAX_ALERT_RECEIVERS {
+            return reject(format!(
+                "there are {MAX_ALERT_RECEIVERS} alert receivers already; remove one first"
+            ));
         }
         receiver.check_size()?;
         match at {

@@ -94,7 +94,11 @@ impl State {
             Change::Rollback { revision } => {
                 let pending = self.find_unconfirmed_change(*revision)?;
                 self.pending = None;
-                self.put_document(command, &pending.previous, &format!("rollback of {revision}"))
+                self.validate_and_activate_config(
+                    command,
+                    &pending.previous,
+                    &format!("rollback of {revision}"),
+                )
             }
             Change::Restore { revision } => {
                 self.ensure_no_unconfirmed_change()?;
@@ -105,7 +109,7 @@ impl State {
                         return Err(unknown_name_error("revision", &revision.to_string(), known));
                     }
                 };
-                self.put_document(command, &document, &format!("restore of {revision}"))
+                self.validate_and_activate_config(command, &document, &format!("restore of {revision}"))
             }
             Change::ServiceAdd { service } => {
                 if self.service_named(&service.name).is_some() {
@@ -236,7 +240,9 @@ impl State {
             Change::NodeJoin { node } => self.request_join(command, node),
             Change::NodeLeave { node } => self.request_member_removal(command, *node),
             Change::NodeDrain { node, drained } => self.set_node_drained(command, *node, *drained),
-            Change::Proxy { node, serves, reason } => self.set_proxy_serving(command, *node, *serves, reason),
+            Change::Proxy { node, serves, reason } => {
+                self.set_node_proxy_availability(command, *node, *serves, reason)
+            }
             Change::CertificatePut { certificate } => self.put_certificate(command, certificate),
             Change::CertificateRemove { certificate } => self.remove_certificate(command, certificate),
             Change::AcmeAccount { account } => self.put_acme_account(command, account),
@@ -299,7 +305,7 @@ impl State {
             check_duration_range("confirm_within", ms, &CONFIRM_TIMEOUT_RANGE_MS)?;
         }
         let previous = self.config_for_rollback(document);
-        let outcome = self.put_document(command, document, "apply")?;
+        let outcome = self.validate_and_activate_config(command, document, "apply")?;
         if let (Some(within_ms), true) = (confirm_within_ms, outcome.changed) {
             let revision = self.revision;
             let (started_index, started_ms) = (self.index, command.wall_ms);
@@ -318,7 +324,7 @@ impl State {
         let mut previous = self.document();
         let new_services: BTreeMap<&str, &domain::Service> =
             document.services.iter().map(|s| (s.name.as_str(), s)).collect();
-        for (service, state) in previous.services.iter_mut().zip(self.vip_entries_by_service()) {
+        for (service, state) in previous.services.iter_mut().zip(self.per_vip_states_by_service()) {
             let new = new_services.get(service.name.as_str());
             let new: BTreeMap<&str, Option<AdminState>> =
                 new.iter().flat_map(|s| &s.backends).map(|b| (b.name.as_str(), b.admin)).collect();
@@ -340,7 +346,7 @@ impl State {
         self.ensure_no_unconfirmed_change()?;
         let mut document = self.document();
         edit(&mut document);
-        self.put_document(command, &document, how)
+        self.validate_and_activate_config(command, &document, how)
     }
 
     fn change_admin_state(
@@ -807,14 +813,14 @@ impl State {
             unknown_name_error(
                 "service",
                 name,
-                self.vip_entries_by_service().map(|s| s[0].config.name.clone()),
+                self.per_vip_states_by_service().map(|s| s[0].config.name.clone()),
             )
         })
     }
 
     /// Returns the backends that have this address.
     fn find_backends_by_address(&self, address: IpAddr) -> Result<Vec<BackendId>, Rejection> {
-        let configured = || self.vip_entries_by_service().flat_map(|s| s[0].configured_backends());
+        let configured = || self.per_vip_states_by_service().flat_map(|s| s[0].configured_backends());
         let has_address = |b: &&super::BackendState| b.config.all_addresses().contains(&address);
         let ids: Vec<BackendId> = configured().filter(has_address).map(|b| b.id).collect();
         if ids.is_empty() {

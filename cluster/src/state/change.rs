@@ -79,7 +79,7 @@ impl Command {
         );
         let least = self
             .change
-            .setting_older_releases_reject()
+            .find_backward_incompatible_setting()
             .map_or(formats::FIRST_REPLICATION_FORMAT, |setting| setting.min_replication_format);
         out[0] = formats::COMMAND_KEYS_BY_FORMAT.min_format_version_for_json(&out[1..]).max(least);
         out
@@ -93,7 +93,7 @@ impl Command {
             if needed <= format.max(formats::FIRST_REPLICATION_FORMAT) {
                 return None;
             }
-            let setting = Command::decode(encoded).ok()?.change.setting_older_releases_reject()?;
+            let setting = Command::decode(encoded).ok()?.change.find_backward_incompatible_setting()?;
             return (setting.min_replication_format > format).then(|| setting.path.to_owned());
         };
         let place = place.strip_prefix(".change.").unwrap_or(&place);
@@ -102,7 +102,7 @@ impl Command {
 
     /// Checks whether the previous release supports `document`. Returns the path of the first
     /// unsupported setting.
-    pub fn first_setting_previous_release_lacks(document: Document) -> Option<String> {
+    pub fn find_setting_needing_newer_release(document: Document) -> Option<String> {
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         Command::first_unsupported_setting(
             &Command::from_leader(0, change).encode(),
@@ -485,7 +485,7 @@ impl Change {
     /// Returns a setting that earlier releases would reject in this change. Such a setting is valid
     /// only under a [relaxed](super::relaxed_rules) validation rule. If there are several, returns
     /// the one that needs the newest replication format.
-    fn setting_older_releases_reject(&self) -> Option<relaxed_rules::SettingOlderReleasesReject> {
+    fn find_backward_incompatible_setting(&self) -> Option<relaxed_rules::BackwardIncompatibleSetting> {
         match self {
             Change::Apply { document, .. } => {
                 relaxed_rules::setting_needing_newest_format(&document.services)
@@ -494,7 +494,7 @@ impl Change {
                 relaxed_rules::setting_needing_newest_format(std::slice::from_ref(service))
             }
             Change::BackendAdd { backend, .. } => {
-                relaxed_rules::backend_setting_older_releases_reject(backend)
+                relaxed_rules::find_backward_incompatible_backend_setting(backend)
             }
             _ => None,
         }

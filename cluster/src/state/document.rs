@@ -18,7 +18,7 @@ use komainu_proto::{backend_keys, group_keys, health_keys, http_keys, service_ke
 use super::active_backup::BackendRole;
 use super::change::{Command, CommandOutcome, ConfigDiff, ConfigProblem, DiffLine, Rejection};
 use super::events::{EventKind, truncate_reason};
-use super::limits::{MAX_CONFIG_HISTORY_OBJECTS, MAX_HISTORY_REVISIONS};
+use super::limits::{MAX_HISTORY_REVISIONS, MAX_HISTORY_SERVICES_AND_BACKENDS};
 use super::model::{BackendState, GroupState, IdCounters, ReservedAddress, Revision, ServiceState, State};
 use super::pool::DnsWithdrawal;
 use super::renamed_groups::{group_addresses, renamed_groups};
@@ -36,11 +36,11 @@ impl State {
     /// Returns the validation errors.
     pub fn check_document(&self, document: &Document) -> Result<ConfigDiff, Vec<ConfigProblem>> {
         let warnings = validate(document, &ValidationContext::from_state(self))?;
-        Ok(ConfigDiff { lines: diff_document(self, document), warnings })
+        Ok(ConfigDiff { lines: diff_against_active_config(self, document), warnings })
     }
 
     /// Validates a configuration and activates it.
-    pub(super) fn put_document(
+    pub(super) fn validate_and_activate_config(
         &mut self,
         command: &Command,
         document: &Document,
@@ -48,7 +48,7 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let warnings =
             validate(document, &ValidationContext::from_state(self)).map_err(Rejection::Invalid)?;
-        let lines = diff_document(self, document);
+        let lines = diff_against_active_config(self, document);
         if lines.is_empty() {
             return Ok(CommandOutcome { warnings, ..self.build_command_outcome(false) });
         }
@@ -126,7 +126,7 @@ impl State {
             .flat_map(|s| s.split_by_vip().enumerate().map(|(at, service)| (at > 0, service)))
             .collect();
         let mut pool = BTreeMap::new();
-        for ((is_further, config), found) in new.iter().zip(pair_old_and_new_services(&old, &new)) {
+        for ((is_further, config), found) in new.iter().zip(match_new_services_to_old(&old, &new)) {
             let config: &Service = config;
             // All VIPs of a service use the backends that DNS discovered for the first VIP.
             if !is_further {
@@ -155,7 +155,7 @@ impl State {
                         |old| ServiceState::clone(old),
                     );
                     let (before, unit) = (service.eligible_weights(), service.weight_scale_factor());
-                    let (by_address, _) = service.maglev_tables_hash_backend_address();
+                    let (by_address, _) = service.which_tables_hash_by_address();
                     (service.group, service.is_further) = (group, *is_further);
                     service.set_static_and_dns_backends(config, &pool, &mut self.ids);
                     if let Some(first) = self.services.iter().rfind(|s| !s.is_further).filter(|_| *is_further)
@@ -163,7 +163,7 @@ impl State {
                         service.copy_admin_states(first);
                     }
                     let before = rescale_backend_weights(before, unit, service.weight_scale_factor());
-                    let renumbered = service.maglev_tables_hash_backend_address().0 != by_address;
+                    let renumbered = service.which_tables_hash_by_address().0 != by_address;
                     service.update_maglev_table_transition(&before, renumbered, self.index, command.wall_ms);
                     Arc::new(service)
                 }
@@ -175,7 +175,7 @@ impl State {
     /// Applies the administrative states that the configuration sets explicitly.
     fn apply_admin_states(&mut self, command: &Command, document: &Document) {
         let mut wanted: Vec<(BackendId, AdminState)> = Vec::new();
-        for (service, state) in document.services.iter().zip(self.vip_entries_by_service()) {
+        for (service, state) in document.services.iter().zip(self.per_vip_states_by_service()) {
             for (backend, now) in service.backends.iter().zip(state[0].configured_backends()) {
                 wanted.extend(backend.admin.filter(|&admin| admin != now.admin).map(|admin| (now.id, admin)));
             }
@@ -199,7 +199,7 @@ impl State {
         };
         let mut total: usize = self.history.iter().map(items).sum();
         while self.history.len() > MAX_HISTORY_REVISIONS
-            || (total > MAX_CONFIG_HISTORY_OBJECTS && self.history.len() > 1)
+            || (total > MAX_HISTORY_SERVICES_AND_BACKENDS && self.history.len() > 1)
         {
             if let Some(oldest) = self.history.pop_front() {
                 total -= items(&oldest);
@@ -210,7 +210,7 @@ impl State {
 
 /// The key for matching services between the old and new configurations. It has three optional
 /// parts: the service's name, a VIP, and the ports with the protocol.
-type ServiceKey<'s> = (Option<&'s str>, Option<IpAddr>, Option<(Ports, Protocol)>);
+type ServiceMatchingKey<'s> = (Option<&'s str>, Option<IpAddr>, Option<(Ports, Protocol)>);
 
 /// Finds the previous state of each service in the new configuration, so that the service's
 /// connections survive the change.
@@ -218,17 +218,17 @@ type ServiceKey<'s> = (Option<&'s str>, Option<IpAddr>, Option<(Ports, Protocol)
 /// Services are matched first by name and VIP, then by name, and then by endpoint, which covers
 /// renamed and merged services. Proxied services are not matched by endpoint, because several of
 /// them can share an endpoint.
-fn pair_old_and_new_services<'o>(
+fn match_new_services_to_old<'o>(
     old: &'o [Arc<ServiceState>],
     new: &[(bool, Cow<'_, Service>)],
 ) -> Vec<Option<&'o Arc<ServiceState>>> {
-    fn service_key_by_name_and_vip(s: &Service) -> Option<ServiceKey<'_>> {
+    fn service_key_by_name_and_vip(s: &Service) -> Option<ServiceMatchingKey<'_>> {
         Some((Some(&s.name), Some(s.vip), None))
     }
-    fn service_key_by_name(s: &Service) -> Option<ServiceKey<'_>> {
+    fn service_key_by_name(s: &Service) -> Option<ServiceMatchingKey<'_>> {
         Some((Some(&s.name), None, None))
     }
-    fn service_key_by_endpoint(s: &Service) -> Option<ServiceKey<'_>> {
+    fn service_key_by_endpoint(s: &Service) -> Option<ServiceMatchingKey<'_>> {
         (!s.mode.is_proxied()).then(|| (None, Some(s.vip), Some((s.ports(), s.protocol))))
     }
     let mut found: Vec<Option<&Arc<ServiceState>>> = vec![None; new.len()];
@@ -236,7 +236,7 @@ fn pair_old_and_new_services<'o>(
     for key_of in [service_key_by_name_and_vip, service_key_by_name, service_key_by_endpoint] {
         // Reversing the order makes the first of several matching services win.
         let left = old.iter().rev().filter(|s| !taken.contains(&s.id));
-        let mut left: BTreeMap<ServiceKey<'_>, &Arc<ServiceState>> =
+        let mut left: BTreeMap<ServiceMatchingKey<'_>, &Arc<ServiceState>> =
             left.filter_map(|s| Some((key_of(&s.config)?, s))).collect();
         for ((_, service), found) in new.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
             *found = key_of(service).and_then(|known| left.remove(&known));
@@ -353,9 +353,9 @@ fn next_backend_id(ids: &mut IdCounters) -> BackendId {
 
 /// Returns the differences between the active configuration and `document`, including the
 /// administrative states that `document` sets explicitly.
-pub(super) fn diff_document(state: &State, document: &Document) -> Vec<DiffLine> {
+pub(super) fn diff_against_active_config(state: &State, document: &Document) -> Vec<DiffLine> {
     let mut out = DiffBuilder(Vec::new());
-    let old = state.export_document();
+    let old = state.export_active_config();
     let old_groups: BTreeMap<&str, &Group> = old.groups.iter().map(|g| (g.name.as_str(), g)).collect();
     for group in &document.groups {
         let path = format!("group \"{}\"", group.name);

@@ -4,7 +4,7 @@
 //! A reader ignores an unknown field and stops at an unknown keyword. In both cases its state would
 //! diverge. The first byte of replicated data is therefore the lowest format that can express the
 //! data, which is 1 as long as no newer feature is used. The leader replicates nothing that a
-//! member cannot read (`LeaseCore::unsupported_command_reason`), and rejects such a request until
+//! member cannot read (`LeaseStateMachine::unsupported_command_reason`), and rejects such a request until
 //! all nodes are upgraded.
 //!
 //! The keys and keywords of each format are listed in `cluster/formats`, in files that the release
@@ -87,8 +87,11 @@ impl AllowedJsonKeys {
 
     /// Returns the path of the first value in `json` that this format cannot express.
     fn first_unknown_key(&self, json: &[u8]) -> Option<String> {
-        let mut search =
-            UnknownKeySearch { known_keys: self, current_json_path: String::new(), first_unknown_path: None };
+        let mut search = UnknownJsonKeyFinder {
+            known_keys: self,
+            current_json_path: String::new(),
+            first_unknown_path: None,
+        };
         let mut reader = serde_json::Deserializer::from_slice(json);
         // This process has just serialised the JSON, so parsing cannot fail.
         let _ = ValueVisitor(&mut search).deserialize(&mut reader);
@@ -126,13 +129,13 @@ pub(crate) fn strip_format_version_byte(data: &[u8]) -> Result<&[u8], DecodeErro
     }
 }
 
-struct UnknownKeySearch<'k> {
+struct UnknownJsonKeyFinder<'k> {
     known_keys: &'k AllowedJsonKeys,
     current_json_path: String,
     first_unknown_path: Option<String>,
 }
 
-impl UnknownKeySearch<'_> {
+impl UnknownJsonKeyFinder<'_> {
     fn record_unknown_path(&mut self, place: String) {
         self.first_unknown_path.get_or_insert(place);
     }
@@ -140,7 +143,7 @@ impl UnknownKeySearch<'_> {
 
 /// A serde visitor that returns whether a JSON value is non-empty. `null`, 0, `false` and empty
 /// values count as empty, because they mean the same as an absent field.
-struct ValueVisitor<'s, 'k>(&'s mut UnknownKeySearch<'k>);
+struct ValueVisitor<'s, 'k>(&'s mut UnknownJsonKeyFinder<'k>);
 
 impl<'de> DeserializeSeed<'de> for ValueVisitor<'_, '_> {
     type Value = bool;
@@ -178,11 +181,11 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     }
 
     fn visit_str<E>(self, value: &str) -> Result<bool, E> {
-        let UnknownKeySearch { known_keys: known, current_json_path: path, .. } = &*self.0;
+        let UnknownJsonKeyFinder { known_keys: known, current_json_path: path, .. } = &*self.0;
         let words = known.0.get(path.as_str()).copied().unwrap_or_default();
         // A `Change` variant without fields is serialised as a plain string. Older replication
         // formats have no such variant, so they never support a string in the `change` field.
-        if (!words.is_empty() && !words.split(' ').any(|w| w == value)) || path == COMMAND_CHANGE_JSON_PATH {
+        if (!words.is_empty() && !words.split(' ').any(|w| w == value)) || path == JSON_PATH_OF_CHANGE_FIELD {
             let place = format!("{path} = \"{value}\"");
             self.0.record_unknown_path(place);
         }
@@ -237,7 +240,7 @@ const FIELDS_OLDER_RELEASES_MAY_DROP: [&str; 6] = [
 ];
 
 /// The path of a command's `change` field.
-const COMMAND_CHANGE_JSON_PATH: &str = ".change";
+const JSON_PATH_OF_CHANGE_FIELD: &str = ".change";
 
 #[cfg(test)]
 mod tests {

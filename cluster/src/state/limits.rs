@@ -28,7 +28,7 @@ pub const MAX_DNS_BACKENDS_TOTAL: usize = 8192;
 pub const MAX_HISTORY_REVISIONS: usize = 64;
 /// The maximum total number of services and backends in the configuration history. Without this
 /// limit, many revisions of a large configuration would inflate every Raft snapshot.
-pub const MAX_CONFIG_HISTORY_OBJECTS: usize = 200_000;
+pub const MAX_HISTORY_SERVICES_AND_BACKENDS: usize = 200_000;
 /// The maximum number of events in the replicated state. On a busy cluster, this many events cover
 /// a few hours. Older events are in the log.
 pub const MAX_EVENTS: usize = 1024;

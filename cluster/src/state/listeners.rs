@@ -153,7 +153,7 @@ impl State {
         listener
     }
 
-    pub(super) fn set_proxy_serving(
+    pub(super) fn set_node_proxy_availability(
         &mut self,
         command: &Command,
         node: NodeId,
@@ -245,7 +245,7 @@ mod tests {
         apply_change(state, Change::Assign { group, node: NodeId(node), epoch: epoch + 1 });
     }
 
-    fn set_proxy_serving(state: &mut State, node: u64, serves: bool) {
+    fn set_node_proxy_availability(state: &mut State, node: u64, serves: bool) {
         apply_change(state, Change::Proxy { node: NodeId(node), serves, reason: String::new() });
     }
 
@@ -258,8 +258,8 @@ mod tests {
         apply_services(&mut state, vec![http_service("a", "a.example"), http_service("b", "b.example")]);
         assert_eq!(state.listeners.len(), 1, "both share one");
         assert_eq!(proxy_listener_weights(&state), [(0, 0), (0, 0)], "no proxy runs yet");
-        set_proxy_serving(&mut state, 1, true);
-        set_proxy_serving(&mut state, 2, true);
+        set_node_proxy_availability(&mut state, 1, true);
+        set_node_proxy_availability(&mut state, 2, true);
         assign_owner(&mut state, 1);
         let (id, changed_index) = (state.listeners[0].id, state.index);
         apply_change(&mut state, Change::Settle { service: id, changed_index });
@@ -273,9 +273,9 @@ mod tests {
         );
         assert_eq!(state.listeners[0].id, id);
         // The other proxy serves while the owner's proxy is down.
-        set_proxy_serving(&mut state, 2, false);
+        set_node_proxy_availability(&mut state, 2, false);
         assert_eq!(proxy_listener_weights(&state), [(1, 1), (0, 0)]);
-        set_proxy_serving(&mut state, 2, true);
+        set_node_proxy_availability(&mut state, 2, true);
         assert_eq!(proxy_listener_weights(&state), [(0, 1), (1, 0)]);
 
         let back = State::decode(&state.encode()).unwrap();
@@ -293,8 +293,8 @@ mod tests {
             apply_change(&mut state, Change::MemberPut { member: test_member(id) });
         }
         apply_services(&mut state, vec![http_service("a", "a.example")]);
-        set_proxy_serving(&mut state, 1, true);
-        set_proxy_serving(&mut state, 2, true);
+        set_node_proxy_availability(&mut state, 1, true);
+        set_node_proxy_availability(&mut state, 2, true);
         apply_change(&mut state, Change::MemberRemove { raft_id: 1 });
         assert_eq!(state.proxies, [NodeId(2)]);
         let known: Vec<&str> =

@@ -79,8 +79,8 @@ pub use change::{
 pub use events::{Event, EventKind};
 pub use formats::DecodeError;
 pub use limits::{
-    MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_CONFIG_HISTORY_OBJECTS, MAX_EVENTS,
-    MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_HEALTH_UPDATES_PER_COMMAND, MAX_HISTORY_REVISIONS,
+    MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_EVENTS, MAX_GROUP_ADDRESSES, MAX_GROUPS,
+    MAX_HEALTH_UPDATES_PER_COMMAND, MAX_HISTORY_REVISIONS, MAX_HISTORY_SERVICES_AND_BACKENDS,
     MAX_LOCAL_PORTS_PER_GROUP, MAX_MEMBERS, MAX_PROPOSAL_RESULTS, MAX_REASON_LEN, MAX_SERVICES,
     MAX_TRACKED_CHECKS,
 };
@@ -96,8 +96,8 @@ pub use pool::{
     DiscoveredBackend, DnsRecordSelection, DnsWithdrawal, PoolName, PoolNameError, PoolRecord,
     max_dns_backends,
 };
-pub use receiver::{ActiveAlert, Alerts, MAX_RECEIVERS, Receiver, ReportedAlerts};
+pub use receiver::{ActiveAlert, Alerts, MAX_ALERT_RECEIVERS, Receiver, ReportedAlerts};
 pub use revocations::MAX_REVOKED_CERTIFICATES;
-pub use timers::{ExpiredTimerChanges, Timers};
+pub use timers::{TimerPollResult, Timers};
 pub use user::{MAX_USERS, PasswordHash, User, is_user_name};
 pub use validate::{ValidationContext, validate};

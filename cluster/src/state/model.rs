@@ -33,7 +33,7 @@ pub struct State {
     /// The VIP groups, in configuration order.
     pub groups: Vec<Arc<GroupState>>,
     /// The services, in configuration order. A service with several VIPs has one entry for each VIP
-    /// (see [`State::vip_entries_by_service`]).
+    /// (see [`State::per_vip_states_by_service`]).
     pub services: Vec<Arc<ServiceState>>,
     /// The members, sorted by Raft ID.
     pub members: Vec<Member>,
@@ -53,7 +53,7 @@ pub struct State {
     #[serde(default)]
     pub held: Vec<ReservedAddress>,
     /// The configuration revisions, oldest first. The last one is active. The history's size is
-    /// limited by [`super::MAX_HISTORY_REVISIONS`] and [`super::MAX_CONFIG_HISTORY_OBJECTS`].
+    /// limited by [`super::MAX_HISTORY_REVISIONS`] and [`super::MAX_HISTORY_SERVICES_AND_BACKENDS`].
     pub history: VecDeque<Arc<Revision>>,
     /// The most recent [`MAX_EVENTS`] events, oldest first.
     pub events: VecDeque<Arc<Event>>,
@@ -276,7 +276,7 @@ pub struct WeightTransition {
     pub changes: u32,
     /// Whether the previous and current Maglev tables hash backends differently. If so, one table
     /// hashes backend addresses and the other hashes backend IDs (see
-    /// [`ServiceState::maglev_tables_hash_backend_address`]).
+    /// [`ServiceState::which_tables_hash_by_address`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renumbered: bool,
 }
@@ -360,7 +360,7 @@ impl State {
 
     /// Returns each configured service as a slice with one element per VIP. The first element has
     /// all of the service's backends.
-    pub fn vip_entries_by_service(&self) -> impl Iterator<Item = &[Arc<ServiceState>]> {
+    pub fn per_vip_states_by_service(&self) -> impl Iterator<Item = &[Arc<ServiceState>]> {
         self.services.chunk_by(|_, next| next.is_further)
     }
 
@@ -409,16 +409,16 @@ impl State {
     pub fn document(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
-            services: self.vip_entries_by_service().map(|vips| vips[0].to_config(false)).collect(),
+            services: self.per_vip_states_by_service().map(|vips| vips[0].to_config(false)).collect(),
         }
     }
 
     /// Returns the active configuration as `export` shows it. A backend's administrative state is
     /// included unless the state is `enabled`.
-    pub fn export_document(&self) -> Document {
+    pub fn export_active_config(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
-            services: self.vip_entries_by_service().map(|vips| vips[0].to_config(true)).collect(),
+            services: self.per_vip_states_by_service().map(|vips| vips[0].to_config(true)).collect(),
         }
     }
 
@@ -462,7 +462,7 @@ impl ServiceState {
     /// Returns `(current, previous)`, one flag for each Maglev table. A flag is true if that table
     /// hashes backend addresses instead of backend IDs. Hashing by address gives a backend the same
     /// slots in every service.
-    pub fn maglev_tables_hash_backend_address(&self) -> (bool, bool) {
+    pub fn which_tables_hash_by_address(&self) -> (bool, bool) {
         let current = self.config.scheduler == domain::Scheduler::SourceIpShared;
         (current, current != self.transition.is_some_and(|t| t.renumbered))
     }
@@ -484,7 +484,7 @@ impl ServiceState {
     }
 
     /// Returns whether new flows go to the backup backends because no other backend is eligible.
-    pub fn is_using_backups(&self) -> bool {
+    pub fn is_using_backup_backends(&self) -> bool {
         let eligible_backup = |b: &BackendState| b.config.backup && self.is_backend_eligible(b);
         self.backends.iter().any(eligible_backup)
             && self.configured_backends().any(|b| !b.config.backup)

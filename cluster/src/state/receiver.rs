@@ -8,7 +8,7 @@ use komainu_proto::diagnostics::legacy;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of alert receivers.
-pub const MAX_RECEIVERS: usize = 8;
+pub const MAX_ALERT_RECEIVERS: usize = 8;
 /// The maximum length of [`Receiver::sealed`] in bytes. The limit leaves room for CA certificates.
 pub(super) const MAX_RECEIVER_SETTINGS_LEN: usize = 64 << 10;
 /// The maximum number of active warnings that the cluster remembers as sent. Further warnings may
@@ -32,7 +32,7 @@ pub struct Receiver {
 /// The alert receivers, and the record of the alerts that they have received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alerts {
-    /// The receivers, sorted by name. There are at most [`MAX_RECEIVERS`].
+    /// The receivers, sorted by name. There are at most [`MAX_ALERT_RECEIVERS`].
     pub receivers: Vec<Receiver>,
     /// The events and warnings that have been sent to the receivers.
     pub reported: ReportedAlerts,

@@ -12,7 +12,7 @@ const MIN_FORMAT_FOR_LOOPBACK_BACKENDS: u8 = 7;
 
 /// A setting that is valid only because a validation rule was relaxed. Earlier releases reject it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SettingOlderReleasesReject {
+pub(super) struct BackwardIncompatibleSetting {
     /// The replication format of the first release that accepts the setting.
     pub(super) min_replication_format: u8,
     /// The setting's path, with a description.
@@ -21,7 +21,7 @@ pub(super) struct SettingOlderReleasesReject {
 
 /// Searches `services` for a setting that earlier releases reject. If there are several, returns
 /// the one that needs the newest replication format.
-pub(super) fn setting_needing_newest_format(services: &[Service]) -> Option<SettingOlderReleasesReject> {
+pub(super) fn setting_needing_newest_format(services: &[Service]) -> Option<BackwardIncompatibleSetting> {
     let (since, path) = if services.iter().any(has_loopback_backend) {
         (MIN_FORMAT_FOR_LOOPBACK_BACKENDS, "services[].backends[].address with a loopback address")
     } else if services.iter().any(has_acl_for_family_without_vip) {
@@ -36,13 +36,15 @@ pub(super) fn setting_needing_newest_format(services: &[Service]) -> Option<Sett
     } else {
         return None;
     };
-    Some(SettingOlderReleasesReject { min_replication_format: since, path })
+    Some(BackwardIncompatibleSetting { min_replication_format: since, path })
 }
 
 /// Checks a new backend for a setting that earlier releases reject, and returns that setting.
-pub(super) fn backend_setting_older_releases_reject(backend: &Backend) -> Option<SettingOlderReleasesReject> {
+pub(super) fn find_backward_incompatible_backend_setting(
+    backend: &Backend,
+) -> Option<BackwardIncompatibleSetting> {
     let is_loopback = backend.addresses.iter().chain([&backend.address]).any(|address| address.is_loopback());
-    is_loopback.then_some(SettingOlderReleasesReject {
+    is_loopback.then_some(BackwardIncompatibleSetting {
         min_replication_format: MIN_FORMAT_FOR_LOOPBACK_BACKENDS,
         path: "backend.address with a loopback address",
     })

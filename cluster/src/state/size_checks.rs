@@ -8,7 +8,7 @@
 
 use super::change::{Change, Rejection};
 use super::order::AcmeAccount;
-use super::users::{check_hash, check_name};
+use super::users::{check_name, validate_password_hash};
 
 /// The maximum length of any name. User names may have this length
 /// ([`super::user::MAX_USER_NAME_LEN`]), and all other names have at most 63 bytes.
@@ -40,8 +40,10 @@ impl Change {
             | Change::CertificateOrder { stand_in: certificate, .. } => certificate.check_size(),
             Change::AlertPut { receiver } => receiver.check_size(),
             Change::AcmeAccount { account } => account.check_size(),
-            Change::UserAdd { name, password, .. } => check_name(name).and_then(|()| check_hash(password)),
-            Change::UserSet { password: Some(password), .. } => check_hash(password),
+            Change::UserAdd { name, password, .. } => {
+                check_name(name).and_then(|()| validate_password_hash(password))
+            }
+            Change::UserSet { password: Some(password), .. } => validate_password_hash(password),
             _ => Ok(()),
         }
     }

@@ -18,7 +18,7 @@ impl State {
     /// Panics if `term` is not greater than the previous timeline.
     pub(crate) fn enter_standalone(&mut self, term: u64, me: Member, who: &str, wall_ms: u64) {
         assert!(term > self.timeline, "timeline {term} after {}", self.timeline);
-        self.advance_past_empty_log_entry(timeline::timeline_start_log_index(term).max(self.index + 1));
+        self.advance_past_empty_log_entry(timeline::log_branch_start_index(term).max(self.index + 1));
         self.timeline = term;
         let node = me.node.id;
         self.solo = Some(StandalonePeriod {
@@ -41,7 +41,7 @@ impl State {
         self.held.retain(|h| h.node == node);
         for group in &mut self.groups {
             let group = Arc::make_mut(group);
-            group.epoch = group.epoch.max(timeline::timeline_start_ownership_epoch(term));
+            group.epoch = group.epoch.max(timeline::log_branch_base_ownership_epoch(term));
             if group.owner == Some(node) {
                 // This node stays the owner of the VIP group, but the epoch is incremented. The
                 // node needs a new lease and new forwarding tables in standalone mode.

@@ -35,7 +35,7 @@ enum TimerKey {
 
 /// The result of checking the timers: the changes that are due, and the time of the next check.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ExpiredTimerChanges {
+pub struct TimerPollResult {
     /// The changes that the leader should propose now. Other nodes ignore them.
     pub changes: Vec<Change>,
     /// The next time at which a change may be due. It is `None` if no timer is running.
@@ -61,7 +61,7 @@ impl Timers {
         Self::default()
     }
 
-    /// Updates the timers from the state. Call this after every state change and at [`ExpiredTimerChanges::next_due_at`].
+    /// Updates the timers from the state. Call this after every state change and at [`TimerPollResult::next_due_at`].
     ///
     /// If the state came from disk or from a snapshot, `restored_wall_ms` is the current wall-clock
     /// time, and new timers are backdated. Otherwise it is `None`, and new timers start now.
@@ -70,11 +70,11 @@ impl Timers {
         state: &State,
         now: Instant,
         restored_wall_ms: Option<u64>,
-    ) -> ExpiredTimerChanges {
+    ) -> TimerPollResult {
         let current = active_timers(state);
         let keys: BTreeSet<TimerKey> = current.iter().map(|run| run.key).collect();
         self.running_timers.retain(|key, _| keys.contains(key));
-        let mut due = ExpiredTimerChanges::default();
+        let mut due = TimerPollResult::default();
         for TimerSpec {
             key,
             started_at_unix_ms: since_ms,

@@ -26,7 +26,7 @@ impl ServiceState {
 
     /// Works like [`ServiceState::update_weight_transition`], but also handles a change of the
     /// Maglev hash key. `renumbered` is true if the table has switched between hashing backend
-    /// addresses and backend IDs ([`ServiceState::maglev_tables_hash_backend_address`]).
+    /// addresses and backend IDs ([`ServiceState::which_tables_hash_by_address`]).
     pub(super) fn update_maglev_table_transition(
         &mut self,
         before: &BackendWeights,

@@ -16,7 +16,7 @@ use super::user::{MAX_USER_NAME_LEN, MAX_USERS, PasswordHash, User, is_user_name
 
 /// The maximum length of a password hash in bytes. An Argon2id hash with its parameters takes about
 /// 100.
-const MAX_HASH_LEN: usize = 256;
+const MAX_PASSWORD_HASH_LEN: usize = 256;
 
 impl State {
     /// Returns the user with this name.
@@ -35,7 +35,7 @@ impl State {
                     let reason = format!("there are {MAX_USERS} users already; remove one first");
                     return Err(Rejection::Value { field: "user".to_owned(), value: name.clone(), reason });
                 }
-                check_hash(password)?;
+                validate_password_hash(password)?;
                 let password_index = self.index;
                 let user =
                     User { name: name.clone(), role: *role, password: password.clone(), password_index };
@@ -47,7 +47,7 @@ impl State {
             Change::UserSet { name, role, password } => {
                 let at = self.find_user(name)?;
                 if let Some(password) = password {
-                    check_hash(password)?;
+                    validate_password_hash(password)?;
                 }
                 let index = self.index;
                 let user = Arc::make_mut(&mut self.users[at]);
@@ -90,10 +90,10 @@ pub(super) fn check_name(name: &str) -> Result<(), Rejection> {
     Err(Rejection::Value { field: "name".to_owned(), value: format!("{name:?}"), reason })
 }
 
-pub(super) fn check_hash(password: &PasswordHash) -> Result<(), Rejection> {
-    if (1..=MAX_HASH_LEN).contains(&password.expose().len()) {
+pub(super) fn validate_password_hash(password: &PasswordHash) -> Result<(), Rejection> {
+    if (1..=MAX_PASSWORD_HASH_LEN).contains(&password.expose().len()) {
         return Ok(());
     }
-    let reason = format!("expected a hash of 1 to {MAX_HASH_LEN} bytes; set the password again");
+    let reason = format!("expected a hash of 1 to {MAX_PASSWORD_HASH_LEN} bytes; set the password again");
     Err(Rejection::Value { field: "password".to_owned(), value: "(not shown)".to_owned(), reason })
 }

@@ -53,7 +53,7 @@ pub const MAX_CLIENT_NETWORKS: usize = 1000;
 /// and a terminal column.
 const MAX_NAME_LEN: usize = 63;
 /// The maximum length of a health check's request path and Host header.
-const MAX_CHECK_PATH_HOST_LEN: usize = 1024;
+const MAX_PATH_OR_HOST_LEN: usize = 1024;
 /// The maximum backend weight. Higher weights would leave fewer than 100 Maglev table slots per
 /// unit of the mean backend weight.
 const MAX_WEIGHT: u32 = 1000;

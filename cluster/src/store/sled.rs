@@ -77,7 +77,7 @@ pub struct SledStore {
     db_file: File,
     /// One pair for each stored Raft log entry: its log index and its number of database records.
     /// The log indexes are consecutive.
-    pieces_per_log_entry: std::collections::VecDeque<(u64, u32)>,
+    fragment_count_by_log_index: std::collections::VecDeque<(u64, u32)>,
     /// Number of the current snapshot file, or 0 before the first snapshot.
     snapshot_file_number: u64,
     fsynced_sled_blob_files: BTreeSet<std::ffi::OsString>,
@@ -186,24 +186,24 @@ fn find_quarantined_stores(data_dir: &Path) -> Vec<QuarantinedStore> {
 }
 
 /// The components of a store that has been opened and verified.
-struct VerifiedStoreComponents {
+struct VerifiedSledDatabase {
     store_dir: PathBuf,
     db: sled::Db,
     db_file: File,
-    pieces_per_log_entry: std::collections::VecDeque<(u64, u32)>,
+    fragment_count_by_log_index: std::collections::VecDeque<(u64, u32)>,
     snapshot_file_number: u64,
     last_write_seq: u64,
     last_write_seq_file: File,
     restored_state: Option<RestoredStore>,
 }
 
-impl VerifiedStoreComponents {
+impl VerifiedSledDatabase {
     fn into_store(self, data_dir: &Path, lock: Flock<File>) -> SledStore {
-        let VerifiedStoreComponents {
+        let VerifiedSledDatabase {
             store_dir: dir,
             db,
             db_file,
-            pieces_per_log_entry: pieces,
+            fragment_count_by_log_index: pieces,
             snapshot_file_number: snapshot_number,
             last_write_seq: sequence,
             last_write_seq_file: written,
@@ -219,7 +219,7 @@ impl VerifiedStoreComponents {
             data_dir: data_dir.to_owned(),
             db,
             db_file,
-            pieces_per_log_entry: pieces,
+            fragment_count_by_log_index: pieces,
             snapshot_file_number: snapshot_number,
             fsynced_sled_blob_files: BTreeSet::new(),
             restored_state: restored,
@@ -233,7 +233,7 @@ impl VerifiedStoreComponents {
 
 /// Opens or creates the store and reads all of it. sled may panic on corrupt files, so a panic is
 /// reported as corruption.
-fn open_store_catching_panics(data_dir: &Path, dir: &Path) -> Result<VerifiedStoreComponents, StoreError> {
+fn open_store_catching_panics(data_dir: &Path, dir: &Path) -> Result<VerifiedSledDatabase, StoreError> {
     let damaged = |reason: String| StoreError::Damaged { path: data_dir.to_owned(), reason };
     match catch_unwind(AssertUnwindSafe(|| open_and_verify_store_components(data_dir, dir))) {
         Ok(result) => result,
@@ -245,10 +245,7 @@ fn open_store_catching_panics(data_dir: &Path, dir: &Path) -> Result<VerifiedSto
     }
 }
 
-fn open_and_verify_store_components(
-    data_dir: &Path,
-    dir: &Path,
-) -> Result<VerifiedStoreComponents, StoreError> {
+fn open_and_verify_store_components(data_dir: &Path, dir: &Path) -> Result<VerifiedSledDatabase, StoreError> {
     let io = |doing| move |e: io::Error| io_error(data_dir, doing, &e);
     let damaged = |reason: String| StoreError::Damaged { path: data_dir.to_owned(), reason };
     let is_new = !dir.exists();
@@ -281,11 +278,11 @@ fn open_and_verify_store_components(
             let _ = sync_dir(parent);
         }
     }
-    let mut parts = VerifiedStoreComponents {
+    let mut parts = VerifiedSledDatabase {
         store_dir: dir.to_owned(),
         db,
         db_file,
-        pieces_per_log_entry: Default::default(),
+        fragment_count_by_log_index: Default::default(),
         snapshot_file_number: 0,
         last_write_seq: 0,
         last_write_seq_file: written,
@@ -326,7 +323,7 @@ fn remove_unfinished_snapshots(log_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-impl VerifiedStoreComponents {
+impl VerifiedSledDatabase {
     /// Reads and verifies the whole store.
     fn read_and_verify(&mut self) -> Result<(), String> {
         let entries = self.read_entries()?;
@@ -427,7 +424,7 @@ impl VerifiedStoreComponents {
                     entry.index, entry.term
                 ));
             }
-            self.pieces_per_log_entry.push_back((index, next_piece));
+            self.fragment_count_by_log_index.push_back((index, next_piece));
             entries.push(entry);
             bytes.clear();
             next_piece = 0;
@@ -514,18 +511,19 @@ impl SledStore {
             if write.reset_log || write.erase_store { u64::MAX } else { write.delete_log_through_index + 1 };
         let keep_below = write.entries.first().map_or(u64::MAX, |e| e.index);
         let is_kept = |index: u64| index >= keep_from && index < keep_below;
-        for &(index, pieces) in self.pieces_per_log_entry.iter().filter(|(index, _)| !is_kept(*index)) {
+        for &(index, pieces) in self.fragment_count_by_log_index.iter().filter(|(index, _)| !is_kept(*index))
+        {
             for piece in 0..pieces {
                 batch.remove(&record::entry_key(index, piece));
             }
         }
-        self.pieces_per_log_entry.retain(|&(index, _)| is_kept(index));
+        self.fragment_count_by_log_index.retain(|&(index, _)| is_kept(index));
         for entry in &write.entries {
             let pieces = record::split_log_entry(entry);
             for (piece, payload) in (0u32..).zip(&pieces) {
                 put(&mut batch, &record::entry_key(entry.index, piece), payload);
             }
-            self.pieces_per_log_entry.push_back((entry.index, pieces.len() as u32));
+            self.fragment_count_by_log_index.push_back((entry.index, pieces.len() as u32));
         }
         self.last_write_seq += 1;
         put(&mut batch, WRITE_SEQUENCE_KEY, &self.last_write_seq.to_be_bytes());

@@ -89,7 +89,7 @@ pub mod addr {
     }
 
     /// IPv4 and IPv6 prefix lengths of every segment.
-    pub const PREFIX_LENGTHS: (u8, u8) = (24, 64);
+    pub const IPV4_AND_IPV6_PREFIX_LENGTHS: (u8, u8) = (24, 64);
 
     /// Returns `192.0.2.host` and `2001:db8::host`, the addresses of a host on the service network.
     /// `host` is the last part of each address.
@@ -303,7 +303,10 @@ pub fn dual_stack_link(segment: &str, number: u8, [v4, v6]: [IpAddr; 2]) -> Link
     LinkSpec {
         segment: segment.to_owned(),
         interface: format!("eth{number}"),
-        addresses: vec![(v4, addr::PREFIX_LENGTHS.0), (v6, addr::PREFIX_LENGTHS.1)],
+        addresses: vec![
+            (v4, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0),
+            (v6, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.1),
+        ],
         mtu: None,
     }
 }

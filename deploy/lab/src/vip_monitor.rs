@@ -40,7 +40,7 @@ const MAX_VIP_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(25);
 
 /// The kind of frame that claimed a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum ClaimKind {
+pub enum VipClaimFrameKind {
     /// A reply to an ARP request, or a solicited neighbour advertisement.
     SolicitedReply,
     /// A gratuitous ARP request, with the VIP as both sender and target.
@@ -65,7 +65,7 @@ pub struct VipClaim {
     /// The MAC address advertised for the VIP.
     pub mac: [u8; 6],
     /// The kind of frame.
-    pub kind: ClaimKind,
+    pub kind: VipClaimFrameKind,
 }
 
 /// A period in which two hosts claimed the same VIP.
@@ -335,7 +335,7 @@ impl VipClaimLog {
     pub fn announcements(&self, host: &str, vip: IpAddr) -> Vec<&VipClaim> {
         self.claims
             .iter()
-            .filter(|c| c.host == host && c.vip == vip && c.kind != ClaimKind::SolicitedReply)
+            .filter(|c| c.host == host && c.vip == vip && c.kind != VipClaimFrameKind::SolicitedReply)
             .collect()
     }
 }
@@ -351,7 +351,7 @@ fn split_brain_periods_for_vip(claims: &[&VipClaim]) -> Vec<SplitBrainPeriod> {
     }
     let mut runs: Vec<ConsecutiveVipClaims<'_>> = Vec::new();
     for claim in claims {
-        let unsolicited = claim.kind != ClaimKind::SolicitedReply;
+        let unsolicited = claim.kind != VipClaimFrameKind::SolicitedReply;
         match runs.last_mut() {
             Some(run) if run.host == claim.host => {
                 run.last_claim_at = claim.received_at;
@@ -382,7 +382,7 @@ fn split_brain_periods_for_vip(claims: &[&VipClaim]) -> Vec<SplitBrainPeriod> {
 }
 
 /// Parses a VIP claim from an Ethernet frame (RFC 826; RFC 4861 §4.4).
-fn parse_claim(frame: &[u8]) -> Option<(IpAddr, [u8; 6], ClaimKind)> {
+fn parse_claim(frame: &[u8]) -> Option<(IpAddr, [u8; 6], VipClaimFrameKind)> {
     let ethertype = u16::from_be_bytes(*frame.get(12..14)?.first_chunk()?);
     let payload = &frame[14..];
     if i32::from(ethertype) == libc::ETH_P_ARP {
@@ -394,10 +394,10 @@ fn parse_claim(frame: &[u8]) -> Option<(IpAddr, [u8; 6], ClaimKind)> {
         let sender = Ipv4Addr::from(*payload.get(14..18)?.first_chunk::<4>()?);
         let target = Ipv4Addr::from(*payload.get(24..28)?.first_chunk::<4>()?);
         let kind = match (operation, sender == target) {
-            (1, true) => ClaimKind::GarpRequest,
-            (1, false) => ClaimKind::ArpRequestFromVip,
-            (2, true) => ClaimKind::GarpReply,
-            (2, false) => ClaimKind::SolicitedReply,
+            (1, true) => VipClaimFrameKind::GarpRequest,
+            (1, false) => VipClaimFrameKind::ArpRequestFromVip,
+            (2, true) => VipClaimFrameKind::GarpReply,
+            (2, false) => VipClaimFrameKind::SolicitedReply,
             _ => return None,
         };
         return Some((sender.into(), mac, kind));
@@ -414,7 +414,11 @@ fn parse_claim(frame: &[u8]) -> Option<(IpAddr, [u8; 6], ClaimKind)> {
         Some([2, 1, mac @ ..]) => *mac.first_chunk()?,
         _ => *frame.get(6..12)?.first_chunk()?,
     };
-    Some((target.into(), mac, if solicited { ClaimKind::SolicitedReply } else { ClaimKind::UnsolicitedNa }))
+    Some((
+        target.into(),
+        mac,
+        if solicited { VipClaimFrameKind::SolicitedReply } else { VipClaimFrameKind::UnsolicitedNa },
+    ))
 }
 
 fn arp_request(mac: [u8; 6], own: Ipv4Addr, vip: Ipv4Addr) -> Vec<u8> {
@@ -501,7 +505,7 @@ mod tests {
                 host: host.to_owned(),
                 vip: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 100)),
                 mac: [0; 6],
-                kind: ClaimKind::SolicitedReply,
+                kind: VipClaimFrameKind::SolicitedReply,
             })
             .collect();
         VipClaimLog { started_at: started, claims }
@@ -530,17 +534,17 @@ mod tests {
             .iter()
             .position(|c| c.received_at - quick.started_at == Duration::from_millis(53))
             .unwrap();
-        quick.claims[back].kind = ClaimKind::GarpRequest;
+        quick.claims[back].kind = VipClaimFrameKind::GarpRequest;
         assert_eq!(quick.total_split_brain_ms(), 0);
         // A host that takes a VIP back must announce the VIP promptly. Otherwise the failback
         // counts as split brain.
         let mut late = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (36, "a")]);
-        late.claims[3].kind = ClaimKind::GarpReply;
+        late.claims[3].kind = VipClaimFrameKind::GarpReply;
         assert_eq!(late.total_split_brain_ms(), 6);
         // One host announces the VIP, and the other host keeps sending plain replies. This still
         // counts as split brain.
         let mut torn = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (14, "b"), (18, "a")]);
-        torn.claims[2].kind = ClaimKind::GarpRequest;
+        torn.claims[2].kind = VipClaimFrameKind::GarpRequest;
         assert_eq!(torn.total_split_brain_ms(), 4 + 4);
     }
 
@@ -579,11 +583,11 @@ mod tests {
         assert_eq!(request.len(), 42);
         assert_eq!(
             parse_claim(&request),
-            Some(("192.0.2.9".parse().unwrap(), [2; 6], ClaimKind::ArpRequestFromVip))
+            Some(("192.0.2.9".parse().unwrap(), [2; 6], VipClaimFrameKind::ArpRequestFromVip))
         );
         let mut reply = request.clone();
         reply[21] = 2;
-        assert_eq!(parse_claim(&reply).unwrap().2, ClaimKind::SolicitedReply);
+        assert_eq!(parse_claim(&reply).unwrap().2, VipClaimFrameKind::SolicitedReply);
         assert_eq!(parse_claim(&reply[..30]), None);
         assert_eq!(
             parse_claim(&neighbour_solicitation(

@@ -110,7 +110,7 @@ async fn active_warnings(
     let maintenance = Maintenance::from_cluster_view(view);
     for ActiveWarning { warning, reporting_nodes: nodes } in all.values_mut() {
         warning.nodes = nodes.iter().cloned().collect();
-        maintenance.lower_warning_severity(warning);
+        maintenance.downgrade_warning_caused_by_maintenance(warning);
     }
     // If every node reports a warning, it applies to the whole cluster. Clear its list of reporting
     // nodes.
@@ -119,7 +119,7 @@ async fn active_warnings(
         .filter(|active_warning| active_warning.reporting_nodes.len() >= every_node)
         .for_each(|active_warning| active_warning.reporting_nodes.clear());
     for mut warning in warnings::cluster_warnings(view).iter().map(|warning| warning.to_wire()) {
-        maintenance.lower_warning_severity(&mut warning);
+        maintenance.downgrade_warning_caused_by_maintenance(&mut warning);
         all.insert(key(&warning), ActiveWarning { warning, reporting_nodes: BTreeSet::new() });
     }
     all.into_values().collect()

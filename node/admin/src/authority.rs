@@ -67,8 +67,8 @@ impl CertificateAuthority {
     /// Fails if the system provides no random numbers.
     pub fn generate() -> Result<Self, String> {
         let params = ca_params();
-        let own = KeyPair::generate().map_err(generation_error)?;
-        let certificate = params.self_signed(&own).map_err(generation_error)?.pem();
+        let own = KeyPair::generate().map_err(certificate_generation_error)?;
+        let certificate = params.self_signed(&own).map_err(certificate_generation_error)?.pem();
         let pair = CertificateAndKey { certificate, key: own.serialize_pem() };
         Ok(CertificateAuthority { issuer: Issuer::new(params, own), certificate_and_key: pair })
     }
@@ -166,8 +166,8 @@ impl CertificateAuthority {
             CertificatePurpose::Node => ExtendedKeyUsagePurpose::ServerAuth,
             CertificatePurpose::Client(_) => ExtendedKeyUsagePurpose::ClientAuth,
         }];
-        let own = KeyPair::generate().map_err(generation_error)?;
-        let certificate = params.signed_by(&own, &self.issuer).map_err(generation_error)?.pem();
+        let own = KeyPair::generate().map_err(certificate_generation_error)?;
+        let certificate = params.signed_by(&own, &self.issuer).map_err(certificate_generation_error)?.pem();
         Ok(CertificateAndKey { certificate, key: own.serialize_pem() })
     }
 }
@@ -197,6 +197,6 @@ fn ca_params() -> CertificateParams {
     params
 }
 
-fn generation_error(error: rcgen::Error) -> String {
+fn certificate_generation_error(error: rcgen::Error) -> String {
     format!("failed to generate the certificate: {error}")
 }

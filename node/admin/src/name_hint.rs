@@ -9,7 +9,7 @@ use komainu_proto::error_details;
 /// The maximum number of valid names that an error message lists.
 pub const MAX_LISTED_NAMES: usize = 10;
 /// The maximum length in bytes of an unknown name for which a similar name is suggested.
-const MAX_COMPARED_LEN: usize = 256;
+const MAX_NAME_LEN_FOR_SUGGESTIONS: usize = 256;
 
 /// Returns the error message for a name that does not exist. `kind` is the type of object, such as
 /// "service".
@@ -36,7 +36,10 @@ pub fn name_hint<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> St
 
 fn most_similar_name<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
     // Make no suggestion for numbers and IP addresses, because a similar one is not a misspelling.
-    if name.len() > MAX_COMPARED_LEN || name.parse::<u64>().is_ok() || name.parse::<IpAddr>().is_ok() {
+    if name.len() > MAX_NAME_LEN_FOR_SUGGESTIONS
+        || name.parse::<u64>().is_ok()
+        || name.parse::<IpAddr>().is_ok()
+    {
         return None;
     }
     let lower_case: Vec<String> = known.iter().map(|name| name.to_lowercase()).collect();

@@ -18,7 +18,7 @@ use komainu_proto::keys::TCP_KEYS;
 use komainu_proto::login::Login;
 use komainu_proto::network::{Network, NetworkError};
 use komainu_proto::password::Password;
-use komainu_proto::ports::PortsError;
+use komainu_proto::ports::PortParseError;
 use komainu_proto::{admin, backend_keys, group_keys, health_keys, http_keys, service_keys};
 use serde::Serialize;
 use toml::de::DeValue;
@@ -131,7 +131,7 @@ fn read_toml_table_array<T>(
     key: &'static str,
     read: impl FnMut(TomlSection<'_>) -> Option<T>,
 ) -> Option<Vec<T>> {
-    let sections = parent.sections(key).into_iter().take_while(|section| !section.has_max_errors());
+    let sections = parent.sections(key).into_iter().take_while(|section| !section.is_error_list_full());
     let values: Vec<Option<T>> = sections.map(read).collect();
     values.into_iter().collect()
 }
@@ -201,7 +201,7 @@ impl FromToml for Ports {
             return None;
         }
         let text = String::from_toml(value, field, note)?;
-        text.parse().map_err(|e: PortsError| note(field, format_value(value), e.reason, e.action)).ok()
+        text.parse().map_err(|e: PortParseError| note(field, format_value(value), e.reason, e.action)).ok()
     }
 }
 
@@ -211,7 +211,7 @@ impl FromToml for LocalPort {
         // advice to add quotes would not fix the value.
         let text =
             if value.is_integer() { format_value(value) } else { String::from_toml(value, field, note)? };
-        text.parse().map_err(|e: PortsError| note(field, format_value(value), e.reason, e.action)).ok()
+        text.parse().map_err(|e: PortParseError| note(field, format_value(value), e.reason, e.action)).ok()
     }
 }
 

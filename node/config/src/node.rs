@@ -131,7 +131,7 @@ pub struct NodeConfig {
     /// Heartbeat, lease and election timing.
     pub failover_timing: Timing,
     /// Settings for remote administration.
-    pub admin: Option<RemoteAdmin>,
+    pub admin: Option<RemoteAdminListenerConfig>,
     /// Settings for the web console.
     pub console: Option<Console>,
     /// Settings for ACME challenges.
@@ -188,7 +188,7 @@ pub struct Peer {
 
 /// The `[admin]` table: remote administration over mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteAdmin {
+pub struct RemoteAdminListenerConfig {
     /// The listen address.
     pub listen: SocketAddr,
     /// The server's certificate chain, in PEM format.
@@ -269,7 +269,7 @@ impl NodeConfig {
             let data_dir = root.read_or_default("data_dir", PathBuf::from(DEFAULT_DATA_DIR));
             let run_dir = root.read_or_default("run_dir", PathBuf::from(DEFAULT_RUN_DIR));
             let service = read_service_network(root, role);
-            let inside_interfaces = read_inside_interfaces(root, role, service.as_ref());
+            let inside_interfaces = read_backend_facing_interfaces(root, role, service.as_ref());
             let cluster = read_cluster_network(root, id, check_files);
             let owner_hook = owner_hook::read_owner_hook(root, role);
             let hooks = hooks::read_hooks(root, role);
@@ -406,7 +406,7 @@ fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Optio
 
 /// Reads the interfaces of the inside (backend-facing) networks, from either `interface` or
 /// `interfaces`.
-fn read_inside_interfaces(
+fn read_backend_facing_interfaces(
     root: &mut TomlSection<'_>,
     role: Option<Role>,
     service: Option<&ServiceNetwork>,
@@ -484,7 +484,7 @@ fn read_cluster_network(
     let pair = section.read_or_default("pair", ParsedKeyword(Pair::Availability)).map(|w| w.0);
     let secret_file: Option<PathBuf> = section.read_optional("secret_file");
     let mut peers: Vec<Peer> = Vec::new();
-    for mut peer in section.sections("peer").into_iter().take_while(|peer| !peer.has_max_errors()) {
+    for mut peer in section.sections("peer").into_iter().take_while(|peer| !peer.is_error_list_full()) {
         let id = read_node_id(&mut peer, "id");
         let address: Option<SocketAddr> = peer.read_required("address", "add address = \"IP:7800\"");
         if id.is_some() && id == own_id {
@@ -603,7 +603,7 @@ fn read_timing(root: &mut TomlSection<'_>) -> Option<Timing> {
     timing
 }
 
-fn read_remote_admin(root: &mut TomlSection<'_>, check_files: bool) -> Option<RemoteAdmin> {
+fn read_remote_admin(root: &mut TomlSection<'_>, check_files: bool) -> Option<RemoteAdminListenerConfig> {
     let mut section = root.section("admin")?;
     let tls = "remote administration accepts mutual TLS only; set cert_file, key_file and client_ca_file";
     let is_configured =
@@ -622,7 +622,7 @@ fn read_remote_admin(root: &mut TomlSection<'_>, check_files: bool) -> Option<Re
     let client_ca_file =
         read_pem_path(&mut section, "client_ca_file", tls, check_files, files::CERTIFICATE_LABEL);
     section.reject_unknown_keys();
-    Some(RemoteAdmin {
+    Some(RemoteAdminListenerConfig {
         listen: listen?,
         cert_file: cert_file?,
         key_file: key_file?,
@@ -680,7 +680,7 @@ pub fn log_filter_error(filter: &str) -> Option<String> {
 fn check_listener_conflicts(
     root: &mut TomlSection<'_>,
     cluster: Option<&ClusterNetwork>,
-    admin: Option<&RemoteAdmin>,
+    admin: Option<&RemoteAdminListenerConfig>,
     metrics: Option<SocketAddr>,
     console: Option<&Console>,
 ) {

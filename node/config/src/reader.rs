@@ -87,12 +87,12 @@ impl<'a> TomlSource<'a> {
                 path: String::new(),
                 span: 0..0,
                 known_keys: Vec::new(),
-                suggested_keys: None,
+                typo_suggestion_candidates: None,
             };
             value = read(&mut section);
             section.reject_unknown_keys();
         }
-        let is_truncated = self.has_max_errors();
+        let is_truncated = self.is_error_list_full();
         let mut mistakes = self.errors.into_inner();
         mistakes.sort_by_key(|m| m.line);
         if is_truncated {
@@ -145,7 +145,7 @@ impl<'a> TomlSource<'a> {
     }
 
     /// Returns whether the error list has reached its limit, so that reading can stop.
-    fn has_max_errors(&self) -> bool {
+    fn is_error_list_full(&self) -> bool {
         self.errors.borrow().len() >= MAX_REPORTED_ERRORS_PER_FILE
     }
 
@@ -263,7 +263,7 @@ impl<'a> TomlSource<'a> {
         reason: String,
         action: String,
     ) {
-        if self.is_wrong_file_type.get() || self.has_max_errors() {
+        if self.is_wrong_file_type.get() || self.is_error_list_full() {
             return;
         }
         self.errors.borrow_mut().push(FieldError {
@@ -295,7 +295,7 @@ pub struct TomlSection<'a> {
     known_keys: Vec<&'static str>,
     /// The valid keys that the error for an unknown key may suggest. If this is `None`, the error
     /// may suggest any known key.
-    suggested_keys: Option<&'static [&'static str]>,
+    typo_suggestion_candidates: Option<&'static [&'static str]>,
 }
 
 impl<'a> TomlSection<'a> {
@@ -395,7 +395,7 @@ impl<'a> TomlSection<'a> {
             return Vec::new();
         }
         let mut sections = Vec::new();
-        for (i, element) in array.iter().enumerate().take_while(|_| !self.source.has_max_errors()) {
+        for (i, element) in array.iter().enumerate().take_while(|_| !self.source.is_error_list_full()) {
             let field = format!("{field}[{i}]");
             match element.get_ref() {
                 DeValue::Table(table) => sections.push(self.child_section(table, field, element.span())),
@@ -480,19 +480,19 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Returns whether so many errors have been recorded that reading should stop.
-    pub fn has_max_errors(&self) -> bool {
-        self.source.has_max_errors()
+    pub fn is_error_list_full(&self) -> bool {
+        self.source.is_error_list_full()
     }
 
     /// Limits the suggestions for an unknown key to `keys`.
     pub fn restrict_typo_suggestions(&mut self, keys: &'static [&'static str]) {
-        self.suggested_keys = Some(keys);
+        self.typo_suggestion_candidates = Some(keys);
     }
 
     /// Reports every key that has not been read as unknown.
     pub fn reject_unknown_keys(&mut self) {
-        let suggested = self.suggested_keys.unwrap_or(self.known_keys.as_slice());
-        for (key, value) in self.table.iter().take_while(|_| !self.source.has_max_errors()) {
+        let suggested = self.typo_suggestion_candidates.unwrap_or(self.known_keys.as_slice());
+        for (key, value) in self.table.iter().take_while(|_| !self.source.is_error_list_full()) {
             let name: &str = key.get_ref();
             if self.known_keys.contains(&name) {
                 continue;
@@ -528,7 +528,14 @@ impl<'a> TomlSection<'a> {
 
     fn child_section(&self, table: &'a DeTable<'a>, path: String, span: Range<usize>) -> TomlSection<'a> {
         self.source.field_line_numbers.borrow_mut().insert(path.clone(), self.source.line_of_span(&span));
-        TomlSection { source: self.source, table, path, span, known_keys: Vec::new(), suggested_keys: None }
+        TomlSection {
+            source: self.source,
+            table,
+            path,
+            span,
+            known_keys: Vec::new(),
+            typo_suggestion_candidates: None,
+        }
     }
 
     fn register_valid_key(&mut self, key: &'static str) {
@@ -715,14 +722,19 @@ pub fn parse_keyword<T: std::str::FromStr<Err = UnknownWord>>(
     match String::from_toml(value, field, note)?.parse() {
         Ok(word) => Some(word),
         Err(unknown) => {
-            note(field, format_value(value), "is not a valid value".to_owned(), keyword_advice(&unknown));
+            note(
+                field,
+                format_value(value),
+                "is not a valid value".to_owned(),
+                suggest_fix_for_unknown_keyword(&unknown),
+            );
             None
         }
     }
 }
 
 /// Returns the suggested fix for an unknown keyword in a file or on the command line.
-pub fn keyword_advice(unknown: &UnknownWord) -> String {
+pub fn suggest_fix_for_unknown_keyword(unknown: &UnknownWord) -> String {
     let expected = &unknown.expected;
     let words: Vec<&str> = expected.split(" | ").collect();
     match closest_match(&unknown.value, &words) {

@@ -77,7 +77,7 @@ impl Action {
         let set = |admin, deadline| {
             if fields.get("service").is_empty() {
                 return Ok(Action::SetMachineState {
-                    address: parse_machine_address(fields)?,
+                    address: parse_backend_machine_address(fields)?,
                     admin,
                     drain_timeout: deadline,
                 });
@@ -201,7 +201,7 @@ impl Action {
 ///
 /// # Errors
 /// The field is not an IP address.
-pub(super) fn parse_machine_address(fields: &FormFields) -> Result<IpAddr, Status> {
+pub(super) fn parse_backend_machine_address(fields: &FormFields) -> Result<IpAddr, Status> {
     let written = fields.get("address");
     let wrong = |_| {
         errors::invalid_argument(

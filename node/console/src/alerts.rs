@@ -59,7 +59,7 @@ pub(super) async fn submit_alert_receiver_form(
     posted: PostedForm,
 ) -> Result<Response, ErrorPage> {
     let PostedForm { user: visitor, fields, files, .. } = posted;
-    match save_receiver(&site, &visitor, &fields, &files).await {
+    match save_alert_receiver(&site, &visitor, &fields, &files).await {
         Ok(notice) => {
             site.sessions.set_flash_message(&visitor.session_token, notice);
             Ok(Redirect::to("/alerts").into_response())
@@ -73,7 +73,7 @@ pub(super) async fn submit_alert_receiver_form(
     }
 }
 
-async fn save_receiver(
+async fn save_alert_receiver(
     site: &ConsoleState,
     visitor: &LoggedInUser,
     fields: &FormFields,

@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 /// The file names of the self-signed certificate and its key in `data_dir`. The files are kept
 /// across restarts, so that browsers keep trusting the certificate.
-const SELF_SIGNED_FILES: (&str, &str) = ("console.crt", "console.key");
+const SELF_SIGNED_CERT_KEY_FILENAMES: (&str, &str) = ("console.crt", "console.key");
 
 /// Returns the TLS configuration with the certificate from the node file, or with a self-signed
 /// certificate if the node file names none.
@@ -25,7 +25,10 @@ const SELF_SIGNED_FILES: (&str, &str) = ("console.crt", "console.key");
 /// Returns a message for the user if a file cannot be read or written, or if the key does not match
 /// the certificate.
 pub(super) fn tls_server_config(config: &NodeConfig, console: &Console) -> Result<ServerConfig, String> {
-    let own = (config.data_dir.join(SELF_SIGNED_FILES.0), config.data_dir.join(SELF_SIGNED_FILES.1));
+    let own = (
+        config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.0),
+        config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.1),
+    );
     let (cert_file, key_file) = match &console.certificate_files {
         Some(files) => files,
         None => {

@@ -93,7 +93,7 @@ impl CertificateRow {
 
     /// Creates a table row for a certificate, and marks the certificate if no service uses it. The
     /// API message must list the services that use the certificate.
-    fn new_with_in_use_status(c: &wire::Certificate) -> CertificateRow {
+    fn new_marked_if_unused(c: &wire::Certificate) -> CertificateRow {
         let row = CertificateRow::new(c);
         match row.class == "good" && row.services.is_empty() {
             true => CertificateRow { class: "off", state: "not in use", ..row },
@@ -125,7 +125,7 @@ pub(super) async fn show_certificate(
     let layout = site.page_layout(&visitor, "certificates").await;
     Ok(page::render_html_response(&CertificatePage {
         layout,
-        certificate: CertificateRow::new_with_in_use_status(found),
+        certificate: CertificateRow::new_marked_if_unused(found),
         name,
     }))
 }
@@ -139,7 +139,7 @@ async fn render_page(
     let listed = call!(site, visitor, certificate_list, CertificateListRequest {}).await?;
     Ok(page::render_html_response(&CertificatesPage {
         layout: site.page_layout(visitor, "certificates").await,
-        certificates: listed.certificates.iter().map(CertificateRow::new_with_in_use_status).collect(),
+        certificates: listed.certificates.iter().map(CertificateRow::new_marked_if_unused).collect(),
         uncovered_hosts: listed.missing,
         account: call!(site, visitor, certificate_account, CertificateAccountRequest {}).await?,
         errors,

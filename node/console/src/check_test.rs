@@ -49,7 +49,7 @@ pub(super) struct CheckOutcome {
 
 #[derive(Template)]
 #[template(path = "check_test.html")]
-struct CheckTestPage {
+struct HealthCheckTestPage {
     layout: PageLayout,
     service: String,
     backend: String,
@@ -58,18 +58,18 @@ struct CheckTestPage {
 }
 
 /// Tests the backend that the form names, or the backends of the service if it names none.
-pub(super) async fn submit_check_test(
+pub(super) async fn submit_health_check_test(
     State(site): State<Arc<ConsoleState>>,
     posted: PostedForm,
 ) -> Result<Response, ErrorPage> {
     let (service, backend) =
         (posted.fields.get("service").to_owned(), posted.fields.get("backend").to_owned());
     let only = Some(backend.as_str()).filter(|name| !name.is_empty());
-    let check_outcomes = test_backends(&site, &posted.user, &service, only, None).await?;
+    let check_outcomes = run_health_check_on_backends(&site, &posted.user, &service, only, None).await?;
     let state = site.api.replicated_state();
     let check = state.service_named(&service).map(|s| describe_check(&s.config.health)).unwrap_or_default();
     let layout = site.page_layout(&posted.user, "service").await;
-    Ok(page::render_html_response(&CheckTestPage { layout, service, backend, check, check_outcomes }))
+    Ok(page::render_html_response(&HealthCheckTestPage { layout, service, backend, check, check_outcomes }))
 }
 
 /// Runs a service's health check from this node. It tests either one backend or the first
@@ -79,7 +79,7 @@ pub(super) async fn submit_check_test(
 /// # Errors
 /// The user is a viewer, the service or backend does not exist, the DNS name of a backend cannot be
 /// resolved, or another test is running.
-pub(super) async fn test_backends(
+pub(super) async fn run_health_check_on_backends(
     site: &ConsoleState,
     visitor: &LoggedInUser,
     service: &str,
@@ -93,7 +93,7 @@ pub(super) async fn test_backends(
     let names = state.services.iter().map(|s| s.config.name.as_str());
     state.service_named(service).ok_or_else(|| errors::not_found("service", service, names))?;
     let busy = |_| Status::unavailable("Another health check test is running. Try again in a few seconds.");
-    let _permit = site.check_test_permit.try_acquire().map_err(busy)?;
+    let _permit = site.health_check_test_semaphore.try_acquire().map_err(busy)?;
 
     let mut resolved = Document { groups: Vec::new(), services: edited.cloned().into_iter().collect() };
     backend_dns::resolve_backend_names(&state, &mut resolved).await.map_err(errors::invalid_config)?;
@@ -140,7 +140,7 @@ fn check_targets(
 ) -> Vec<(String, CheckTarget)> {
     let configs: Vec<Service> = match (edited, state.service_named(service)) {
         (Some(edited), Some(applied)) => {
-            complete_service_for_check_test(edited, applied).split_by_vip().map(Cow::into_owned).collect()
+            fill_omitted_password_and_backends(edited, applied).split_by_vip().map(Cow::into_owned).collect()
         }
         _ => {
             let at_vips = state.services.iter().filter(|s| s.config.name == service);
@@ -164,7 +164,7 @@ fn check_targets(
 /// Completes an edited service for a health check test. The form lacks the stored health check
 /// password and the DNS-discovered backends, so both are copied from `applied`. New and changed
 /// backends come first, because only [`MAX_TESTED_BACKENDS`] backends are tested.
-fn complete_service_for_check_test(edited: &Service, applied: &ServiceState) -> Service {
+fn fill_omitted_password_and_backends(edited: &Service, applied: &ServiceState) -> Service {
     let mut service = edited.clone();
     if service.health.password.as_ref().is_some_and(Password::is_redacted) {
         service.health.password.clone_from(&applied.config.health.password);

@@ -15,7 +15,7 @@ use crate::form::FormFields;
 use crate::overview;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
 use crate::page_layout::auto_refresh_banner;
-use crate::pending::PendingChange;
+use crate::pending::UnconfirmedChangeBanner;
 
 /// The maximum number of changed services that the page shows.
 const MAX_LISTED_SERVICES: usize = 20;
@@ -66,7 +66,7 @@ struct ConfirmPage {
 #[derive(Template)]
 #[template(path = "confirm_live.html")]
 struct PendingChangeFragment {
-    pending: Option<PendingChange>,
+    pending: Option<UnconfirmedChangeBanner>,
     /// The number and the description of the current revision.
     current: Option<(u64, String)>,
     services: Vec<overview::ServiceView>,
@@ -101,7 +101,7 @@ pub(super) async fn show_page(
     fields: FormFields,
 ) -> Result<Response, ErrorPage> {
     let (status, state) = (site.api.status().await?, site.api.replicated_state());
-    let pending = PendingChange::from_status(&status, &state, visitor.csrf_token_if_operator());
+    let pending = UnconfirmedChangeBanner::from_status(&status, &state, visitor.csrf_token_if_operator());
     let names = pending.as_ref().map(|pending| pending.services.clone()).unwrap_or_default();
     let changed = status.services.iter().filter(|service| names.binary_search(&service.name).is_ok());
     let services = changed.take(MAX_LISTED_SERVICES).map(|service| {

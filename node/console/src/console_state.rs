@@ -24,7 +24,7 @@ pub(super) struct ConsoleState {
     /// Limits the number of large forms in memory.
     pub(super) large_form_semaphore: std::sync::Arc<tokio::sync::Semaphore>,
     /// Allows one health check test at a time.
-    pub(super) check_test_permit: tokio::sync::Semaphore,
+    pub(super) health_check_test_semaphore: tokio::sync::Semaphore,
 }
 
 impl ConsoleState {

@@ -34,7 +34,7 @@ struct EditorPage {
     too_long: bool,
     errors: Vec<String>,
     concurrent_changes: Option<ConcurrentChanges>,
-    change: Option<ReviewedChange>,
+    change: Option<ConfigDryRunResult>,
     timeout: ConfirmTimeout,
 }
 
@@ -50,7 +50,7 @@ struct ConcurrentChanges {
 
 /// The result of a dry run of the edited configuration.
 #[derive(Debug)]
-struct ReviewedChange {
+struct ConfigDryRunResult {
     diff: Vec<String>,
     warnings: Vec<String>,
     /// The checksum of the reviewed text. Only that text can be applied.
@@ -193,7 +193,7 @@ async fn render_review(
                 );
             }
             page.change =
-                Some(ReviewedChange { diff: change.diff, warnings, checksum: text_checksum(&page.text) });
+                Some(ConfigDryRunResult { diff: change.diff, warnings, checksum: text_checksum(&page.text) });
         }
         Err(status) if errors.is_empty() => errors = errors_with_line_numbers(&status, &parsed),
         Err(_) => {}

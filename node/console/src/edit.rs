@@ -183,8 +183,14 @@ pub(super) async fn submit_form(
     Ok(match step {
         "test" => {
             let edited = draft.document.services.iter().find(|s| s.name == request.field_values.get("name"));
-            match check_test::test_backends(&site, &posted.user, &request.edited_item.name, None, edited)
-                .await
+            match check_test::run_health_check_on_backends(
+                &site,
+                &posted.user,
+                &request.edited_item.name,
+                None,
+                edited,
+            )
+            .await
             {
                 Ok(outcomes) => request.render_form(Vec::new(), outcomes).await,
                 Err(status) => {

@@ -75,7 +75,7 @@ impl ActionEffect {
                 )
             }
             Action::SetMachineState { address, admin, drain_timeout: deadline } => {
-                ActionEffect::for_machine_admin_state_change(
+                ActionEffect::for_backend_host_state_change(
                     status,
                     *address,
                     *admin,
@@ -180,7 +180,7 @@ impl ActionEffect {
                 ActionEffect::for_certificate_order(&site.api.replicated_state(), certificate, hosts, *dns)?
             }
             Action::RemoveAlertReceiver { receiver } => {
-                ActionEffect::for_receiver_removal(&site.api.replicated_state(), receiver)?
+                ActionEffect::for_alert_receiver_removal(&site.api.replicated_state(), receiver)?
             }
         })
     }
@@ -241,7 +241,7 @@ impl ActionEffect {
 
     /// Returns the effect of changing the administrative state of a machine's backends. `address`
     /// identifies the machine.
-    fn for_machine_admin_state_change(
+    fn for_backend_host_state_change(
         status: &StatusResponse,
         address: IpAddr,
         admin: AdminState,
@@ -439,7 +439,7 @@ mod tests {
 
     use super::*;
 
-    fn test_service_status(flows: u64) -> ServiceStatus {
+    fn sample_service_status(flows: u64) -> ServiceStatus {
         let backend = |name: &str| BackendStatus {
             name: name.to_owned(),
             weight: 1,
@@ -455,11 +455,11 @@ mod tests {
     #[test]
     fn drain_preview_shows_new_shares_and_warns_about_the_last_backend() {
         let effect =
-            ActionEffect::for_backend_state(&test_service_status(37), "be1", AdminState::Draining, None);
+            ActionEffect::for_backend_state(&sample_service_status(37), "be1", AdminState::Draining, None);
         assert!(effect.lines[0].contains("37 open connections"), "{effect:?}");
         for (flows, expected_text) in [(0, "no open connections."), (1, "keeps its open connection.")] {
             let line = &ActionEffect::for_backend_state(
-                &test_service_status(flows),
+                &sample_service_status(flows),
                 "be1",
                 AdminState::Draining,
                 None,
@@ -472,7 +472,7 @@ mod tests {
             effect.shares.iter().map(|s| (s.current_share.as_str(), s.new_share.as_str())).collect();
         assert_eq!(rows, [("50 %", "0 %"), ("50 %", "100 %")]);
 
-        let mut alone = test_service_status(1);
+        let mut alone = sample_service_status(1);
         alone.backends.truncate(1);
         let effect = ActionEffect::for_backend_state(&alone, "be1", AdminState::Disabled, None);
         assert!(

@@ -26,12 +26,12 @@ pub(super) const MAX_SMALL_FORM_BYTES: usize = 16 << 10;
 /// The maximum size of a form with files, in bytes: twice the size of a bundle of all public CAs.
 const MAX_UPLOAD_FORM_BYTES: usize = 512 << 10;
 /// The maximum size of a form for a group, service or backend, in bytes.
-const MAX_EDIT_FORM_BYTES: usize = 1 << 20;
+const MAX_CONFIG_ITEM_FORM_BYTES: usize = 1 << 20;
 /// The longest configuration that the editor handles, in bytes: about 20,000 backends.
 pub(super) const MAX_EDITOR_TEXT_BYTES: usize = 2 << 20;
 /// The maximum size of the TOML editor's form, in bytes. URL encoding can triple the size of the
 /// text.
-const MAX_EDITOR_FORM_BYTES: usize = 3 * MAX_EDITOR_TEXT_BYTES;
+const MAX_TOML_EDITOR_FORM_BYTES: usize = 3 * MAX_EDITOR_TEXT_BYTES;
 /// The maximum number of fields in one form. The service form has about 80.
 const MAX_FIELDS: usize = 256;
 /// The maximum number of large forms that the console handles at a time. Further requests wait.
@@ -47,8 +47,8 @@ fn required_role_and_body_limit(path: &str) -> (UserRole, usize) {
         "/users" | "/backup" => (UserRole::Admin, MAX_SMALL_FORM_BYTES),
         "/receiver" => (UserRole::Admin, MAX_UPLOAD_FORM_BYTES),
         "/certificates" | "/certificates/account" => (UserRole::Operator, MAX_UPLOAD_FORM_BYTES),
-        "/document" | "/document/apply" => (UserRole::Operator, MAX_EDITOR_FORM_BYTES),
-        _ if path.starts_with("/edit/") => (UserRole::Operator, MAX_EDIT_FORM_BYTES),
+        "/document" | "/document/apply" => (UserRole::Operator, MAX_TOML_EDITOR_FORM_BYTES),
+        _ if path.starts_with("/edit/") => (UserRole::Operator, MAX_CONFIG_ITEM_FORM_BYTES),
         _ => (UserRole::Operator, MAX_SMALL_FORM_BYTES),
     }
 }

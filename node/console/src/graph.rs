@@ -13,7 +13,7 @@ pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples in an hour.
 const SAMPLES_PER_HOUR: usize = 360;
 /// The number of samples per point of the 24-hour graph. Each point is the average of 5 minutes.
-const SAMPLES_PER_DAY_GRAPH_POINT: usize = 30;
+const SAMPLES_PER_DOWNSAMPLED_POINT: usize = 30;
 /// The number of points in the 24-hour graph.
 const POINTS_PER_DAY: usize = 288;
 /// The maximum number of time series. Each takes 16 KiB of memory. Services come first, then
@@ -184,13 +184,13 @@ impl TimeSeries {
         self.previous_sample = totals.map(|totals| (now, totals));
         push_point_dropping_oldest(&mut self.last_hour_points, point, SAMPLES_PER_HOUR);
         self.samples_since_last_downsampling += 1;
-        if self.samples_since_last_downsampling == SAMPLES_PER_DAY_GRAPH_POINT {
+        if self.samples_since_last_downsampling == SAMPLES_PER_DOWNSAMPLED_POINT {
             self.samples_since_last_downsampling = 0;
             let newest: Vec<GraphPoint> = self
                 .last_hour_points
                 .iter()
                 .rev()
-                .take(SAMPLES_PER_DAY_GRAPH_POINT)
+                .take(SAMPLES_PER_DOWNSAMPLED_POINT)
                 .filter(|p| !p[0].is_nan())
                 .copied()
                 .collect();
@@ -269,7 +269,7 @@ mod tests {
 
     use super::*;
 
-    const WEB_SERVICE_SERIES_KEY: (&str, &str) = ("web", "");
+    const TEST_TIME_SERIES_KEY: (&str, &str) = ("web", "");
 
     fn status_with_traffic(flows: u64, new_flows: u64, bytes: u64) -> StatusResponse {
         let name = "be1".to_owned();
@@ -292,20 +292,20 @@ mod tests {
                 start + SAMPLE_INTERVAL * i as u32,
             );
         }
-        let (svg, newest) = graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::BitRate, false).unwrap();
+        let (svg, newest) = graphs.render_svg(TEST_TIME_SERIES_KEY, GraphMetric::BitRate, false).unwrap();
         assert_eq!(newest, "10 Mbit/s");
         assert_eq!([0.0, 0.42, 1.0, 1234.0].map(format_with_si_prefix), ["0 ", "0.4 ", "1 ", "1.2 k"]);
         assert_eq!(svg.matches('M').count(), 3 + 1 + 1, "grid, one line, the top's unit: {svg}");
         assert_eq!(
-            graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
+            graphs.render_svg(TEST_TIME_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
             "10 per second"
         );
         graphs.record_sample(&status_with_traffic(7, 5, 5), start + SAMPLE_INTERVAL * 4);
         assert_eq!(
-            graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::OpenConnections, false).unwrap().1,
+            graphs.render_svg(TEST_TIME_SERIES_KEY, GraphMetric::OpenConnections, false).unwrap().1,
             "unknown"
         );
-        assert!(graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::OpenConnections, true).is_none());
+        assert!(graphs.render_svg(TEST_TIME_SERIES_KEY, GraphMetric::OpenConnections, true).is_none());
     }
 
     #[test]
@@ -323,19 +323,19 @@ mod tests {
             graphs.record_sample(&status, start + SAMPLE_INTERVAL * i as u32);
         }
         let newest = |of, what| graphs.render_svg(of, what, false).unwrap().1;
-        assert_eq!(newest(WEB_SERVICE_SERIES_KEY, GraphMetric::ErrorRate), "10 per second");
+        assert_eq!(newest(TEST_TIME_SERIES_KEY, GraphMetric::ErrorRate), "10 per second");
         assert_eq!(newest(("web", "slow"), GraphMetric::ConnectionRate), "30 per second");
         assert_eq!(
             (
-                newest(WEB_SERVICE_SERIES_KEY, GraphMetric::ResponseTime),
+                newest(TEST_TIME_SERIES_KEY, GraphMetric::ResponseTime),
                 newest(("web", "slow"), GraphMetric::ResponseTime)
             ),
             ("40 ms".into(), "50 ms".into())
         );
         assert_eq!(
             (
-                newest(WEB_SERVICE_SERIES_KEY, GraphMetric::QueuedRequests),
-                newest(WEB_SERVICE_SERIES_KEY, GraphMetric::OpenConnections)
+                newest(TEST_TIME_SERIES_KEY, GraphMetric::QueuedRequests),
+                newest(TEST_TIME_SERIES_KEY, GraphMetric::OpenConnections)
             ),
             ("4".into(), "6".into())
         );
@@ -351,7 +351,7 @@ mod tests {
             graphs.record_sample(&status, start + SAMPLE_INTERVAL * i as u32);
         }
         assert_eq!(
-            graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
+            graphs.render_svg(TEST_TIME_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
             "30 per second"
         );
     }
@@ -359,14 +359,14 @@ mod tests {
     #[test]
     fn time_series_are_bounded_and_dropped_with_their_service() {
         let (graphs, start) = (TimeSeriesStore::default(), Instant::now());
-        for i in 0..(SAMPLES_PER_HOUR + SAMPLES_PER_DAY_GRAPH_POINT) as u64 {
+        for i in 0..(SAMPLES_PER_HOUR + SAMPLES_PER_DOWNSAMPLED_POINT) as u64 {
             graphs.record_sample(&status_with_traffic(i, i, i), start + SAMPLE_INTERVAL * i as u32);
         }
         let kept = graphs.0.lock().unwrap();
         let web = &kept[&("web".to_owned(), String::new())];
         assert_eq!(
             (web.last_hour_points.len(), web.last_day_points.len()),
-            (SAMPLES_PER_HOUR, SAMPLES_PER_HOUR / SAMPLES_PER_DAY_GRAPH_POINT + 1)
+            (SAMPLES_PER_HOUR, SAMPLES_PER_HOUR / SAMPLES_PER_DOWNSAMPLED_POINT + 1)
         );
         drop(kept);
         graphs.record_sample(&StatusResponse::default(), start);

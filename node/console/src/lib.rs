@@ -129,7 +129,7 @@ impl Console {
             graph_time_series: TimeSeriesStore::default(),
             certificate_uploads: Uploads::default(),
             large_form_semaphore: Arc::new(tokio::sync::Semaphore::new(form::MAX_CONCURRENT_LARGE_FORMS)),
-            check_test_permit: tokio::sync::Semaphore::new(1),
+            health_check_test_semaphore: tokio::sync::Semaphore::new(1),
             password_hashing_permit: tokio::sync::Semaphore::new(1),
             session_cookie_name: format!("__Host-komainu-{}", self.config.id.0),
             config: self.config,
@@ -178,7 +178,7 @@ fn routes(site: Arc<ConsoleState>) -> Router {
         .route("/document/apply", post(document::apply_edited_config))
         .route("/confirm", get(confirm::show_page))
         .route("/pending", get(confirm::refresh_banner))
-        .route("/test", post(check_test::submit_check_test))
+        .route("/test", post(check_test::submit_health_check_test))
         .route("/certificates", get(certificates::show_page).post(certificates::upload_certificate))
         .route("/certificates/account", post(certificates::create_acme_account))
         .route("/certificate", get(certificates::show_certificate))

@@ -21,7 +21,7 @@ use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_grouped_digi
 
 #[derive(Template)]
 #[template(path = "machine.html")]
-struct MachinePage {
+struct BackendMachinePage {
     layout: PageLayout,
     address: String,
     /// The administrative state of the machine's backends. It is empty if their states differ.
@@ -34,7 +34,7 @@ struct MachinePage {
 
 #[derive(Template)]
 #[template(path = "machine_live.html")]
-struct MachineStatusFragment {
+struct BackendMachineStatusFragment {
     can_be_stopped: bool,
     /// The number of open connections and requests on all of the machine's backends.
     open_connections: String,
@@ -48,13 +48,13 @@ pub(super) async fn show_page(
     visitor: LoggedInUser,
     fields: FormFields,
 ) -> Result<Response, ErrorPage> {
-    let at = action::parse_machine_address(&fields)?;
+    let at = action::parse_backend_machine_address(&fields)?;
     let address = at.to_string();
     let status = site.api.status().await?;
     let live_fragment = AutoRefreshFragment::render(
         "/machine",
         &[("address", &address)],
-        &MachineStatusFragment::new(&status, at)?,
+        &BackendMachineStatusFragment::new(&status, at)?,
     )?;
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
@@ -71,7 +71,7 @@ pub(super) async fn show_page(
         _ => "",
     };
     let layout = site.page_layout(&visitor, "machine").await;
-    Ok(page::render_html_response(&MachinePage {
+    Ok(page::render_html_response(&BackendMachinePage {
         layout,
         admin_state: admin,
         hidden_fields: [("address", address.clone())],
@@ -80,8 +80,8 @@ pub(super) async fn show_page(
     }))
 }
 
-impl MachineStatusFragment {
-    fn new(status: &StatusResponse, address: IpAddr) -> Result<MachineStatusFragment, Status> {
+impl BackendMachineStatusFragment {
+    fn new(status: &StatusResponse, address: IpAddr) -> Result<BackendMachineStatusFragment, Status> {
         let request = MachineListRequest { address: Some(address.to_string()) };
         let machine =
             backend_machines::list_backend_machines(status, request)?.machines.pop().unwrap_or_default();
@@ -93,7 +93,7 @@ impl MachineStatusFragment {
                 .filter(|(b, _)| backend_machines::backend_has_address(b, address));
             there.map(|(b, share)| (service.name.clone(), BackendRow::new(service, b, share)))
         });
-        Ok(MachineStatusFragment {
+        Ok(BackendMachineStatusFragment {
             can_be_stopped: machine.can_be_stopped,
             open_connections: format_grouped_digits(machine.flows),
             needed_by: backend_machines::join_names(&machine.needed_by),

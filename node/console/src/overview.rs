@@ -23,7 +23,7 @@ use crate::certificates::CertificateRow;
 use crate::console_state::ConsoleState;
 use crate::form::FormFields;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_bytes, format_grouped_digits};
-use crate::pending::PendingChange;
+use crate::pending::UnconfirmedChangeBanner;
 use crate::settings;
 
 /// The maximum number of services that the page shows. Services with problems come first.
@@ -55,7 +55,7 @@ struct OverviewFragment {
     reasons: Vec<String>,
     more_reasons: usize,
     lacks_certificate: bool,
-    pending: Option<PendingChange>,
+    pending: Option<UnconfirmedChangeBanner>,
     is_operator: bool,
     groups: Vec<GroupRow>,
     nodes: Vec<NodeRow>,
@@ -272,7 +272,7 @@ impl OverviewFragment {
                 .warnings
                 .iter()
                 .any(|warning| warning.code == MISSING_CERTIFICATE_WARNING_CODE),
-            pending: PendingChange::from_status(status, state, visitor.csrf_token_if_operator()),
+            pending: UnconfirmedChangeBanner::from_status(status, state, visitor.csrf_token_if_operator()),
             is_operator: visitor.is_operator(),
 
             groups: groups.collect(),

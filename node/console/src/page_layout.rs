@@ -5,7 +5,7 @@ use askama::Template;
 use crate::auto_refresh::AutoRefreshFragment;
 use crate::console_state::ConsoleState;
 use crate::page::{LoggedInUser, PageLayout};
-use crate::pending::PendingChange;
+use crate::pending::UnconfirmedChangeBanner;
 
 /// Wraps the HTML of the pending-change banner in an auto-refreshing fragment.
 pub(super) fn auto_refresh_banner(html: String) -> AutoRefreshFragment {
@@ -17,7 +17,7 @@ impl ConsoleState {
     /// unknown.
     pub(super) async fn pending_banner(&self, visitor: &LoggedInUser) -> Option<AutoRefreshFragment> {
         let status = self.api.status().await.ok()?;
-        let pending = PendingChange::from_status(
+        let pending = UnconfirmedChangeBanner::from_status(
             &status,
             &self.api.replicated_state(),
             visitor.csrf_token_if_operator(),

@@ -20,7 +20,7 @@ const HEALTH_CHECK_STARTUP_MARGIN_MS: u64 = 2_000;
 /// The banner with the countdown and the buttons *Confirm* and *Roll back*.
 #[derive(Clone, Debug, Template)]
 #[template(path = "pending.html")]
-pub(super) struct PendingChange {
+pub(super) struct UnconfirmedChangeBanner {
     pub(super) revision: u64,
     /// The names of the added and changed services.
     pub(super) services: Vec<String>,
@@ -33,13 +33,13 @@ pub(super) struct PendingChange {
     csrf: Option<String>,
 }
 
-impl PendingChange {
+impl UnconfirmedChangeBanner {
     /// Returns the change that waits for confirmation, if there is one.
     pub(super) fn from_status(
         status: &StatusResponse,
         state: &State,
         csrf: Option<&str>,
-    ) -> Option<PendingChange> {
+    ) -> Option<UnconfirmedChangeBanner> {
         let pending = state.pending.as_ref()?;
         let timer = status.cluster.as_ref().and_then(|cluster| cluster.pending_confirm.as_ref());
         let left_ms =
@@ -60,7 +60,14 @@ impl PendingChange {
                 .is_some_and(|current| elapsed_ms < failure_detection_time_ms(&pending.previous, current))
             || changed().flat_map(|service| &service.backends).any(|b| b.health == Health::Unknown.to_wire());
         let csrf = csrf.map(str::to_owned);
-        Some(PendingChange { revision: pending.revision, services, left_ms, failures, is_checking, csrf })
+        Some(UnconfirmedChangeBanner {
+            revision: pending.revision,
+            services,
+            left_ms,
+            failures,
+            is_checking,
+            csrf,
+        })
     }
 
     fn left(&self) -> String {
@@ -205,7 +212,7 @@ mod tests {
         let cluster = ClusterStatus { pending_confirm: Some(timer), ..ClusterStatus::default() };
         let status =
             StatusResponse { cluster: Some(cluster), services: vec![service], ..StatusResponse::default() };
-        PendingChange::from_status(&status, &state, None).unwrap().render().unwrap()
+        UnconfirmedChangeBanner::from_status(&status, &state, None).unwrap().render().unwrap()
     }
 
     #[test]

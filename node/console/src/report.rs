@@ -55,15 +55,15 @@ struct ReportPage {
     summary: String,
     details: Vec<String>,
     graphs: Vec<Graph>,
-    owners: Vec<OwnerRow>,
+    owners: Vec<VipOwnershipPeriodRow>,
     outages: Vec<OutageRow>,
     more_outages: usize,
     services: Vec<ServiceRow>,
     more_services: usize,
-    changes: Vec<ChangeRow>,
+    changes: Vec<OperatorChangeRow>,
 }
 
-struct OwnerRow {
+struct VipOwnershipPeriodRow {
     group: String,
     owner: String,
     from: String,
@@ -91,7 +91,7 @@ struct ServiceRow {
     has_errors: bool,
 }
 
-struct ChangeRow {
+struct OperatorChangeRow {
     time: String,
     author: String,
     description: String,
@@ -221,7 +221,7 @@ impl ReportPage {
         };
         let around =
             |at: u64| ReportPeriod { hours: 1, until_ms: (at + HOUR_MS / 2).min(now), ..window }.url_query();
-        let owner = |o: komainu_proto::admin::Ownership| OwnerRow {
+        let owner = |o: komainu_proto::admin::Ownership| VipOwnershipPeriodRow {
             group: o.group,
             owner: if o.owner.is_empty() { "no owner".to_owned() } else { o.owner },
             from: format_time_to_second(o.from_unix_ms),
@@ -252,7 +252,7 @@ impl ReportPage {
                 name: s.service,
             }
         };
-        let change = |event: komainu_proto::admin::Event| ChangeRow {
+        let change = |event: komainu_proto::admin::Event| OperatorChangeRow {
             time: format_time_to_second(event.at_unix_ms),
             author: event.who,
             description: if event.subject.is_empty() {

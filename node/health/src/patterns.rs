@@ -10,7 +10,7 @@ use komainu_proto::domain::Document;
 use crate::probe::{pattern_error, step_pattern_error};
 
 /// Returns an error for each regular expression in `document` that this node cannot compile.
-pub fn pattern_errors(document: &Document) -> Vec<ConfigProblem> {
+pub fn regex_compile_errors(document: &Document) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     let services = document.services.iter().enumerate();
     let of_services = services.map(|(i, s)| (format!("service[{i}] \"{}\".health", s.name), &s.health));

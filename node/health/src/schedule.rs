@@ -15,7 +15,7 @@
 //! **Overload.** At most [`MAX_CHECK_RATE_PER_CPU`] checks start per second and CPU, and at most
 //! [`MAX_ACTIVE_CHECKS`] are active at once. Other checks wait, so intervals grow but no backend
 //! appears slow. A backend whose latest result contradicts its health state skips the queue
-//! ([`MAX_EXTRA_RISE_FALL_CHECKS`]), and its next checks run early to make up for the delay. A dead backend
+//! ([`RESERVED_STATE_CHANGE_CHECK_PERMITS`]), and its next checks run early to make up for the delay. A dead backend
 //! is therefore detected as quickly as in a small installation.
 //!
 //! **Local network failures.** While an interface of the data path has no link, and for
@@ -54,10 +54,10 @@ pub const MAX_ACTIVE_CHECKS: usize = 256;
 /// The number of health checks that may run in addition to [`MAX_ACTIVE_CHECKS`]. This capacity is
 /// reserved for backends that may be changing state. One example is a backend in state `up` whose
 /// latest check failed.
-const MAX_EXTRA_RISE_FALL_CHECKS: usize = 64;
+const RESERVED_STATE_CHANGE_CHECK_PERMITS: usize = 64;
 /// A health check that has waited this long for a response no longer counts towards
 /// [`MAX_ACTIVE_CHECKS`]. A waiting check uses only one or two file descriptors.
-const CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(20);
+const WAIT_BEFORE_RELEASING_CHECK_PERMIT: Duration = Duration::from_millis(20);
 /// The maximum number of checks in flight, including idle ones. It is high so that a rack of dead
 /// backends does not delay other checks. Checks never use more than a quarter of the file
 /// descriptor limit.
@@ -180,7 +180,7 @@ impl Probe for NetworkProber {
 pub struct HealthChecker {
     runtime: Handle,
     shared_task_state: Arc<HealthCheckTaskContext>,
-    check_registry: Mutex<CheckRegistry>,
+    registered_health_checks: Mutex<CheckRegistry>,
     rng_seed: u64,
 }
 
@@ -212,7 +212,7 @@ struct HealthCheckTaskContext {
     on_health_change: HealthCallback,
     in_flight_permits: Semaphore,
     active_check_permits: Semaphore,
-    extra_rise_fall_check_permits: Semaphore,
+    reserved_state_change_check_permits: Semaphore,
     check_rate_limiter: CheckRateLimiter,
     /// Failures count only for checks that started at or after this time. If it is `None`, no
     /// failure counts.
@@ -267,18 +267,27 @@ impl HealthChecker {
             on_health_change: report,
             in_flight_permits: Semaphore::new(max_checks_in_flight()),
             active_check_permits: Semaphore::new(MAX_ACTIVE_CHECKS),
-            extra_rise_fall_check_permits: Semaphore::new(MAX_EXTRA_RISE_FALL_CHECKS),
+            reserved_state_change_check_permits: Semaphore::new(RESERVED_STATE_CHANGE_CHECK_PERMITS),
             check_rate_limiter: CheckRateLimiter::new(),
             ignore_failures_before: Mutex::new(Some(Instant::now())),
         });
-        HealthChecker { runtime, shared_task_state: common, check_registry: Mutex::default(), rng_seed: seed }
+        HealthChecker {
+            runtime,
+            shared_task_state: common,
+            registered_health_checks: Mutex::default(),
+            rng_seed: seed,
+        }
     }
 
     /// Replaces the set of checked backends. See [`HealthChecker::apply_target_changes`].
     pub fn set_targets(&self, targets: Vec<CheckTarget>) {
         let stay: HashSet<BackendId> = targets.iter().map(|t| t.backend).collect();
-        let gone =
-            lock(&self.check_registry).backends.keys().filter(|id| !stay.contains(id)).copied().collect();
+        let gone = lock(&self.registered_health_checks)
+            .backends
+            .keys()
+            .filter(|id| !stay.contains(id))
+            .copied()
+            .collect();
         self.apply_target_changes(targets, gone);
     }
 
@@ -289,7 +298,7 @@ impl HealthChecker {
     /// machine. If only the check settings change, the backend keeps its health state until the new
     /// check changes it. Correcting a path therefore causes no outage.
     pub fn apply_target_changes(&self, changed: Vec<CheckTarget>, gone: Vec<BackendId>) {
-        let mut running = lock(&self.check_registry);
+        let mut running = lock(&self.registered_health_checks);
         let (mut new, mut elsewhere) = (Vec::new(), Vec::new());
         let mut left: Vec<DeduplicatedCheck> = Vec::new();
         for target in changed {
@@ -393,7 +402,8 @@ impl HealthChecker {
 
     /// Returns the check status of all backends, ordered by ID.
     pub fn statuses(&self) -> Vec<CheckStatus> {
-        let backends: Vec<_> = lock(&self.check_registry).backends.values().map(|(_, b)| b.clone()).collect();
+        let backends: Vec<_> =
+            lock(&self.registered_health_checks).backends.values().map(|(_, b)| b.clone()).collect();
         let mut statuses: Vec<_> = backends.iter().map(|b| lock(b).status().clone()).collect();
         statuses.sort_by_key(|s| s.backend);
         statuses
@@ -401,7 +411,7 @@ impl HealthChecker {
 
     /// Returns the check status of one backend, or `None` if it is not being checked.
     pub fn status(&self, backend: BackendId) -> Option<CheckStatus> {
-        let found = lock(&self.check_registry).backends.get(&backend)?.1.clone();
+        let found = lock(&self.registered_health_checks).backends.get(&backend)?.1.clone();
         let status = lock(&found).status().clone();
         Some(status)
     }
@@ -409,12 +419,15 @@ impl HealthChecker {
     /// Returns a backend's current streak of passed or failed checks. Returns `None` if this node
     /// does not check the backend.
     pub fn result_streak(&self, backend: BackendId) -> Option<CheckResultStreak> {
-        lock(&self.check_registry).backends.get(&backend).map(|(_, backend)| lock(backend).result_streak)
+        lock(&self.registered_health_checks)
+            .backends
+            .get(&backend)
+            .map(|(_, backend)| lock(backend).result_streak)
     }
 
     /// Runs the next check of a backend now, instead of at the end of its interval.
     pub fn check_now(&self, backend: BackendId) {
-        let registry = lock(&self.check_registry);
+        let registry = lock(&self.registered_health_checks);
         let check = registry.backends.get(&backend).and_then(|(target, _)| target.deduplicated_check());
         if let Some(running) = check.and_then(|check| registry.checks.get(&check)) {
             running.subscribers.immediate_check_trigger.notify_one();
@@ -431,7 +444,9 @@ impl HealthChecker {
 
 impl Drop for HealthChecker {
     fn drop(&mut self) {
-        for task in lock(&self.check_registry).checks.values().filter_map(|check| check.task.as_ref()) {
+        for task in
+            lock(&self.registered_health_checks).checks.values().filter_map(|check| check.task.as_ref())
+        {
             task.abort();
         }
     }
@@ -491,13 +506,16 @@ async fn run_check_task(
         if !is_suspect {
             tokio::time::sleep_until(common.check_rate_limiter.reserve_start_time()).await;
         }
-        let permits =
-            if is_suspect { &common.extra_rise_fall_check_permits } else { &common.active_check_permits };
+        let permits = if is_suspect {
+            &common.reserved_state_change_check_permits
+        } else {
+            &common.active_check_permits
+        };
         let permit = permits.acquire().await.expect("the semaphore is never closed");
         let is_first = begins.take().map(|begins| first_round = Some(begins.subscribe())).is_some();
         let began = Instant::now();
         let mut probe = common.probe.check(&check);
-        let result = match tokio::time::timeout(CHECK_IDLE_THRESHOLD, &mut probe).await {
+        let result = match tokio::time::timeout(WAIT_BEFORE_RELEASING_CHECK_PERMIT, &mut probe).await {
             Ok(result) => result,
             Err(_) => {
                 drop(permit);

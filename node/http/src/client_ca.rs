@@ -16,12 +16,13 @@ use komainu_proto::domain::{Document, Http, Mode, Service, TlsProfile};
 pub fn enable_per_host_ca(document: &mut Document) {
     let mut all: BTreeMap<SocketAddr, BTreeSet<Option<&str>>> = BTreeMap::new();
     for (service, http) in document.services.iter().filter_map(tls_terminating_service) {
-        for at in tls_addresses(service) {
+        for at in tls_listen_addresses(service) {
             all.entry(at).or_default().insert(http.client_ca.as_deref());
         }
     }
-    let differs =
-        |service: &Service| tls_addresses(service).any(|at| all.get(&at).is_some_and(|all| all.len() > 1));
+    let differs = |service: &Service| {
+        tls_listen_addresses(service).any(|at| all.get(&at).is_some_and(|all| all.len() > 1))
+    };
     let needs_profile = |service: &Service| {
         let own = tls_terminating_service(service).filter(|(_, http)| http.client_ca.is_some());
         own.is_some() && differs(service)
@@ -36,7 +37,7 @@ pub fn enable_per_host_ca(document: &mut Document) {
 
 /// Returns the socket addresses on which the service accepts TLS. The plain HTTP port
 /// `redirect_from` is not included.
-fn tls_addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
+fn tls_listen_addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     State::listen_addresses(service).filter(|at| at.port() == service.port)
 }
 

@@ -81,7 +81,10 @@ pub fn assign_placeholder_addresses(document: &mut Document) {
 ///
 /// # Errors
 /// Returns a problem for each backend that gets no address.
-pub async fn resolve_names_in_change(state: &State, change: &mut Change) -> Result<(), Vec<ConfigProblem>> {
+pub async fn resolve_names_in_config_change(
+    state: &State,
+    change: &mut Change,
+) -> Result<(), Vec<ConfigProblem>> {
     match change {
         Change::ServiceAdd { service } => {
             assign_backend_addresses(state, vec![(format!("service \"{}\"", service.name), service.as_mut())])

@@ -8,7 +8,7 @@
 //! The Raft log index links leases and tables: a group's owner gets its lease only when its tables
 //! are at least as new as the log entry that assigned the group. Tables that a lease needs are
 //! installed at once. Other updates are batched when they arrive in quick succession
-//! ([`PAUSE_AFTER_INSTALL_FACTOR`]).
+//! ([`PAUSE_TO_INSTALL_TIME_RATIO`]).
 
 pub mod proxy_reachability;
 
@@ -20,7 +20,7 @@ use arc_swap::ArcSwap;
 use komainu_cluster::api::{DataPath, LeaseUpdate};
 use komainu_cluster::flowsync::GroupOwnership;
 use komainu_cluster::state::State;
-use komainu_http::proxy::ProxyNetwork;
+use komainu_http::proxy::LocalProxyRouteManager;
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_packet::lease::Lease;
 use komainu_packet::plan::ForwardingPlan;
@@ -32,7 +32,7 @@ use komainu_system::data_path_state::DataPathState;
 
 use self::proxy_reachability::UnreachableProxies;
 use crate::flow_sync::FlowSync;
-use crate::planner::{self, ForwardingPlanOutcome};
+use crate::planner::{self, ForwardingPlanWithOmittedServices};
 use crate::routing;
 
 /// How long to wait before retrying the installation of forwarding tables that the data path has
@@ -40,7 +40,7 @@ use crate::routing;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The installer pauses after it installs forwarding tables. The pause is this factor times the
 /// duration of the installation. A stream of changes therefore uses at most a quarter of a CPU.
-const PAUSE_AFTER_INSTALL_FACTOR: u32 = 3;
+const PAUSE_TO_INSTALL_TIME_RATIO: u32 = 3;
 /// The installation of forwarding tables is throttled only if there are at least this many
 /// services. Smaller tables install in a few milliseconds, and any delay would reject clients until
 /// their new backends are in the tables.
@@ -54,7 +54,7 @@ pub struct DataPathAdapter {
     /// The connection synchronisation thread, if this node has one.
     flow_sync: OnceLock<FlowSync>,
     /// The internal network between the data path and this node's HTTP proxy.
-    proxy_network: OnceLock<Arc<ProxyNetwork>>,
+    proxy_network: OnceLock<Arc<LocalProxyRouteManager>>,
     /// Installs the routes that attract client traffic to this node.
     vip_routes: OnceLock<VipRoutes>,
     /// The VIP groups that have a new owner, but whose traffic the network still sends to the
@@ -96,7 +96,7 @@ impl DataPathAdapter {
     /// Attaches the proxy's network configuration. For each new cluster state, the table installer
     /// first updates that network and then reports the state as installed. Only the first call has
     /// an effect.
-    pub fn set_proxy_network(&self, proxy: Arc<ProxyNetwork>) {
+    pub fn set_proxy_network(&self, proxy: Arc<LocalProxyRouteManager>) {
         let _ = self.proxy_network.set(proxy);
     }
 
@@ -169,7 +169,7 @@ impl DataPath for DataPathAdapter {
 
 /// The problems that keep the forwarding tables from matching the newest cluster state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InstallStatus {
+pub struct ForwardingTableInstallStatus {
     /// The Raft log index of the rejected forwarding tables, and the data path's error message. It
     /// is `None` if the newest tables are installed.
     pub rejected_forwarding_plan: Option<(u64, String)>,
@@ -177,7 +177,7 @@ pub struct InstallStatus {
     pub omitted_services: Vec<Warning>,
 }
 
-impl InstallStatus {
+impl ForwardingTableInstallStatus {
     /// Returns the warnings about a rejected forwarding plan and omitted services.
     pub fn warnings(&self) -> Vec<Warning> {
         let refused = self
@@ -201,14 +201,14 @@ pub struct ForwardingTableInstaller {
 #[derive(Default)]
 struct TableInstallQueue {
     state: Mutex<TableInstallQueueState>,
-    changed_condvar: Condvar,
+    state_change_condvar: Condvar,
 }
 
 #[derive(Default)]
 struct TableInstallQueueState {
     newest_cluster_state: Option<Arc<State>>,
     stop_requested: bool,
-    status: InstallStatus,
+    status: ForwardingTableInstallStatus,
 }
 
 impl ForwardingTableInstaller {
@@ -221,7 +221,7 @@ impl ForwardingTableInstaller {
     pub fn start(
         path: Arc<DataPathAdapter>,
         installed: impl Fn() + Send + 'static,
-        report: impl Fn(&InstallStatus) + Send + 'static,
+        report: impl Fn(&ForwardingTableInstallStatus) + Send + 'static,
     ) -> std::io::Result<ForwardingTableInstaller> {
         let inbox = Arc::new(TableInstallQueue::default());
         let worker = TableInstallWorker {
@@ -243,12 +243,12 @@ impl ForwardingTableInstaller {
         let mut inbox_state = self.inbox.lock();
         if inbox_state.newest_cluster_state.as_ref().is_none_or(|waiting| waiting.index < state.index) {
             inbox_state.newest_cluster_state = Some(state);
-            self.inbox.changed_condvar.notify_one();
+            self.inbox.state_change_condvar.notify_one();
         }
     }
 
     /// Returns the result of the latest installation of forwarding tables.
-    pub fn status(&self) -> InstallStatus {
+    pub fn status(&self) -> ForwardingTableInstallStatus {
         self.inbox.lock().status.clone()
     }
 }
@@ -256,7 +256,7 @@ impl ForwardingTableInstaller {
 impl Drop for ForwardingTableInstaller {
     fn drop(&mut self) {
         self.inbox.lock().stop_requested = true;
-        self.inbox.changed_condvar.notify_one();
+        self.inbox.state_change_condvar.notify_one();
         if let Some(thread) = self.thread.take() {
             // The join cannot fail, because a panic aborts the process.
             let _ = thread.join();
@@ -292,18 +292,20 @@ impl TableInstallQueue {
                 return Some(state);
             }
             if inbox_state.newest_cluster_state.is_some() {
-                let woken = self.changed_condvar.wait_timeout(inbox_state, pause);
+                let woken = self.state_change_condvar.wait_timeout(inbox_state, pause);
                 inbox_state = woken.expect("the installer's lock is not poisoned").0;
                 continue;
             }
             match refused {
                 None => {
-                    inbox_state =
-                        self.changed_condvar.wait(inbox_state).expect("the installer's lock is not poisoned")
+                    inbox_state = self
+                        .state_change_condvar
+                        .wait(inbox_state)
+                        .expect("the installer's lock is not poisoned")
                 }
                 Some(state) => {
                     let (woken, waited) = self
-                        .changed_condvar
+                        .state_change_condvar
                         .wait_timeout(inbox_state, RETRY_INTERVAL)
                         .expect("the installer's lock is not poisoned");
                     inbox_state = woken;
@@ -329,7 +331,7 @@ struct TableInstallWorker {
     data_path: Arc<DataPathAdapter>,
     inbox: Arc<TableInstallQueue>,
     on_installed: Box<dyn Fn() + Send>,
-    on_status_change: Box<dyn Fn(&InstallStatus) + Send>,
+    on_status_change: Box<dyn Fn(&ForwardingTableInstallStatus) + Send>,
     /// The forwarding plan behind the data path's current tables. An unchanged plan is not
     /// installed again, so its revision may be older than the reported Raft log index.
     installed_forwarding_plan: Option<ForwardingPlan>,
@@ -354,7 +356,7 @@ impl TableInstallWorker {
                 proxy.sync_with_state(&state);
             }
             let began = Instant::now();
-            let ForwardingPlanOutcome { forwarding_plan: mut plan, omitted_services: omitted } =
+            let ForwardingPlanWithOmittedServices { forwarding_plan: mut plan, omitted_services: omitted } =
                 planner::build_forwarding_plan(&state);
             self.data_path.unreachable_proxies.load().remove_from_maglev_tables(&mut plan, &state);
             let (planned, is_large) = (began.elapsed(), plan.services.len() >= MIN_SERVICES_TO_THROTTLE);
@@ -362,7 +364,7 @@ impl TableInstallWorker {
             if let (Ok(()), Some(routes)) = (&result, self.data_path.vip_routes.get()) {
                 routes.set_groups(routing::route_announced_groups(&state));
             }
-            let status = InstallStatus {
+            let status = ForwardingTableInstallStatus {
                 rejected_forwarding_plan: result.err().map(|reason| (index, reason)),
                 omitted_services: omitted,
             };
@@ -373,7 +375,7 @@ impl TableInstallWorker {
             }
             self.publish_status(status);
             let pause = if is_large {
-                ((planned + self.last_install_duration) * PAUSE_AFTER_INSTALL_FACTOR)
+                ((planned + self.last_install_duration) * PAUSE_TO_INSTALL_TIME_RATIO)
                     .min(MAX_PAUSE_BETWEEN_INSTALLS)
             } else {
                 Duration::ZERO
@@ -404,13 +406,13 @@ impl TableInstallWorker {
         self.last_install_duration = began.elapsed();
         installed.map_err(|e| e.to_string())?;
         if let Some(flow_sync) = self.data_path.flow_sync() {
-            flow_sync.wait_for_imports(index);
+            flow_sync.wait_for_deferred_flow_imports(index);
         }
         self.installed_forwarding_plan = Some(plan);
         Ok(())
     }
 
-    fn publish_status(&self, status: InstallStatus) {
+    fn publish_status(&self, status: ForwardingTableInstallStatus) {
         let mut inbox_state = self.inbox.lock();
         // Compare only the reason for a rejection. A newer Raft log index alone does not count as a
         // change of the installation status.

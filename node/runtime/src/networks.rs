@@ -81,7 +81,7 @@ impl LocalSubnets {
 
     /// Returns a description if `address` is the network or broadcast address of a local subnet
     /// (RFC 919 §7). Hosts ignore replies from such an address, and routers do not forward to it.
-    fn describe_if_not_unicast(&self, address: IpAddr) -> Option<&'static str> {
+    fn describe_network_or_broadcast_address(&self, address: IpAddr) -> Option<&'static str> {
         let IpAddr::V4(address) = address else { return None };
         self.all_subnets.iter().find_map(|(own, len)| {
             let IpAddr::V4(own) = own else { return None };
@@ -134,7 +134,8 @@ fn group_addresses<'a>(
 /// description. Such an address stays valid if it is already active, because an earlier release
 /// accepted it.
 pub fn non_unicast_addresses(document: &Document, own: &LocalSubnets) -> Vec<(IpAddr, String)> {
-    let found = |(_, _, address)| Some((address, own.describe_if_not_unicast(address)?.to_owned()));
+    let found =
+        |(_, _, address)| Some((address, own.describe_network_or_broadcast_address(address)?.to_owned()));
     group_addresses(document, Announce::ALL).filter_map(found).collect()
 }
 
@@ -156,13 +157,13 @@ pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<F
 /// Baseline traffic counters for addresses that were announced as routes. After a switch to
 /// `announce = "arp"`, only traffic above the baseline shows that an address is reachable.
 #[derive(Debug, Default)]
-pub struct RoutedAddressTrafficBaselines {
+pub struct TrafficCountersAtRouteWithdrawal {
     /// The value of each address's traffic counter at the time its route was withdrawn, or `None`
     /// while the address is still announced as a route.
     counters_at_route_withdrawal: Mutex<HashMap<IpAddr, Option<u64>>>,
 }
 
-impl RoutedAddressTrafficBaselines {
+impl TrafficCountersAtRouteWithdrawal {
     /// Records which addresses are routed, and forgets the addresses that no group has.
     fn update_routed_addresses(&self, state: &State) {
         let mut counts = self.counters_at_route_withdrawal.lock().unwrap_or_else(PoisonError::into_inner);
@@ -198,7 +199,7 @@ pub fn status_warnings(
     state: &State,
     me: NodeId,
     own: &LocalSubnets,
-    routed: &RoutedAddressTrafficBaselines,
+    routed: &TrafficCountersAtRouteWithdrawal,
     counters: impl FnOnce() -> Vec<BackendCounters>,
 ) -> Vec<Warning> {
     routed.update_routed_addresses(state);
@@ -214,7 +215,7 @@ pub fn status_warnings(
         };
         let name = &group.config.name;
         for address in vips_and_snat_addresses(group) {
-            if let Some(what) = own.describe_if_not_unicast(address) {
+            if let Some(what) = own.describe_network_or_broadcast_address(address) {
                 warnings.push(Warning::AddressNotUnicast {
                     address: address.to_string(),
                     group: name.clone(),

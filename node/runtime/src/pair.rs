@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use komainu_cluster::pair::{OrphanedChanges, PairPolicy, ProbeResult, network_probe_duration};
+use komainu_cluster::pair::{
+    DiscardedConfigChanges, ProbeResult, TwoNodePartitionPolicy, network_probe_duration,
+};
 use komainu_cluster::shell::{BackupHeartbeatPath, ClusterHandle, ClusterView, PairSettings, unix_time_ms};
 use komainu_cluster::state::{Change, State};
 use komainu_cluster::time::Instant;
@@ -19,7 +21,7 @@ use komainu_config::node::{Fabric, Pair};
 use komainu_config::{NodeConfig, document};
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_packet::netlink;
-use komainu_packet::segment::{ArpNdpProbeResult, ArpNdpProber, SegmentSocket};
+use komainu_packet::segment::{ArpNdpProbeResult, ArpNdpProber, Layer2DatagramSocket};
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::{EventData, Warning};
 use komainu_proto::domain::{Announce, NodeId, Role};
@@ -63,7 +65,7 @@ impl PeerHeartbeatSeenFlag {
 /// Fails if the heartbeat socket on the service interface cannot be opened.
 pub fn pair_settings(config: &NodeConfig, contact: &PeerHeartbeatSeenFlag) -> io::Result<PairSettings> {
     let data_dir = config.data_dir.clone();
-    let keep = move |orphaned: &OrphanedChanges| match save_orphaned_changes(
+    let keep = move |orphaned: &DiscardedConfigChanges| match save_orphaned_changes(
         &data_dir,
         orphaned,
         unix_time_ms(),
@@ -87,10 +89,13 @@ pub fn pair_settings(config: &NodeConfig, contact: &PeerHeartbeatSeenFlag) -> io
         return Ok(settings);
     };
     let policy = match cluster.two_node_policy {
-        Pair::Availability => PairPolicy::Availability,
-        Pair::Safety => PairPolicy::Safety,
+        Pair::Availability => TwoNodePartitionPolicy::Availability,
+        Pair::Safety => TwoNodePartitionPolicy::Safety,
     };
-    let second = Arc::new(ServiceNetworkChannel(SegmentSocket::open(&service.interface)?, contact.clone()));
+    let second = Arc::new(ServiceNetworkHeartbeatChannel(
+        Layer2DatagramSocket::open(&service.interface)?,
+        contact.clone(),
+    ));
     Ok(PairSettings { peer_loss_policy: policy, backup_heartbeat_path: Some(second), ..settings })
 }
 
@@ -126,9 +131,9 @@ pub fn arbiter_address(
     gateway_to_probe(config, Some(lane)).ok_or("set `gateway` under [service] in the node file")
 }
 
-struct ServiceNetworkChannel(SegmentSocket, PeerHeartbeatSeenFlag);
+struct ServiceNetworkHeartbeatChannel(Layer2DatagramSocket, PeerHeartbeatSeenFlag);
 
-impl BackupHeartbeatPath for ServiceNetworkChannel {
+impl BackupHeartbeatPath for ServiceNetworkHeartbeatChannel {
     fn fd(&self) -> BorrowedFd<'_> {
         self.0.fd()
     }
@@ -221,12 +226,16 @@ fn boot_time_now() -> Instant {
 
 /// Saves discarded changes as a configuration file that `komainu apply` accepts. Returns the path
 /// once the file is synced to disk.
-fn save_orphaned_changes(data_dir: &Path, orphaned: &OrphanedChanges, wall_ms: u64) -> io::Result<PathBuf> {
+fn save_orphaned_changes(
+    data_dir: &Path,
+    orphaned: &DiscardedConfigChanges,
+    wall_ms: u64,
+) -> io::Result<PathBuf> {
     let dir = data_dir.join(DISCARDED_CHANGES_DIR);
     fs::create_dir_all(&dir)?;
     let name = match orphaned.base_revision {
-        Some(_) => format!("term-{}", orphaned.abandoned_timeline_id),
-        None => format!("before-term-{}", orphaned.surviving_timeline),
+        Some(_) => format!("term-{}", orphaned.abandoned_log_history_id),
+        None => format!("before-term-{}", orphaned.surviving_log_history_id),
     };
     let (path, temporary) = (dir.join(format!("{name}.toml")), dir.join(format!(".{name}.tmp")));
     let mut file = File::create(&temporary)?;
@@ -238,13 +247,13 @@ fn save_orphaned_changes(data_dir: &Path, orphaned: &OrphanedChanges, wall_ms: u
     Ok(path)
 }
 
-fn format_discarded_changes(orphaned: &OrphanedChanges, wall_ms: u64) -> String {
+fn format_discarded_changes(orphaned: &DiscardedConfigChanges, wall_ms: u64) -> String {
     use std::fmt::Write as _;
     let moment = komainu_view::render::time::format_timestamp;
-    let OrphanedChanges {
-        abandoned_timeline_id: timeline,
+    let DiscardedConfigChanges {
+        abandoned_log_history_id: timeline,
         surviving_node: to,
-        surviving_timeline: to_timeline,
+        surviving_log_history_id: to_timeline,
         base_revision: base,
         changes,
         ..
@@ -327,7 +336,7 @@ async fn report_discarded_change_file(file: &Path, view: &ClusterView, cluster: 
 
 /// Returns the warnings about standalone mode, an unreachable peer, a missing arbiter and discarded
 /// changes.
-pub fn pair_warnings(
+pub fn two_node_cluster_warnings(
     view: &ClusterView,
     arbiter: Result<IpAddr, &str>,
     saved_files: &[PathBuf],
@@ -348,14 +357,17 @@ pub fn pair_warnings(
     }
     if let Ok(peer) = view.pair_status.peer {
         let peer = other_node_names(view).unwrap_or_else(|| name(peer));
-        let available = view.pair_status.is_pair && view.pair_status.policy == PairPolicy::Availability;
+        let available = view.pair_status.has_exactly_two_balancers
+            && view.pair_status.policy == TwoNodePartitionPolicy::Availability;
         if let Some(advice) = arbiter.err().filter(|_| available) {
             warnings.push(Warning::NoArbiter { reason: advice.to_owned() });
         }
         if view.pair_status.peer_unreachable_duration.is_some() {
             let probe = view.pair_status.last_network_probe;
             warnings.push(match probe {
-                _ if !view.pair_status.is_pair => Warning::AllVotersUnreachable { nodes: peer },
+                _ if !view.pair_status.has_exactly_two_balancers => {
+                    Warning::AllVotersUnreachable { nodes: peer }
+                }
                 _ if !available || arbiter.is_err() => Warning::PeerLostWaiting { node: peer },
                 Some(ProbeResult { claimed_address: Some(address), .. }) => {
                     Warning::PeerLostVipClaimed { node: peer, address: address.to_string() }
@@ -386,7 +398,7 @@ fn other_node_names(view: &ClusterView) -> Option<String> {
 /// place where discarded changes are saved.
 pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> {
     let Some(peer) = other_node_names(view) else { return Vec::new() };
-    let mut risks = if view.pair_status.is_pair {
+    let mut risks = if view.pair_status.has_exactly_two_balancers {
         vec![
             format!(
                 "if {peer} is unreachable but still running, both nodes serve the same addresses (split \
@@ -427,7 +439,7 @@ mod tests {
 
     const ONE_GROUP_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
 
-    fn orphaned_changes() -> OrphanedChanges {
+    fn sample_discarded_config_changes() -> DiscardedConfigChanges {
         let document = document::parse("services.toml", ONE_GROUP_CONFIG_TOML).unwrap().document;
         let change = Revision {
             revision: 5,
@@ -436,10 +448,10 @@ mod tests {
             wall_ms: 1_700_000_000_000,
             how: "apply".to_owned(),
         };
-        OrphanedChanges {
-            abandoned_timeline_id: 9,
+        DiscardedConfigChanges {
+            abandoned_log_history_id: 9,
             surviving_node: NodeId(2),
-            surviving_timeline: 12,
+            surviving_log_history_id: 12,
             base_revision: Some(4),
             changes: vec![Arc::new(change)],
             document,
@@ -449,7 +461,7 @@ mod tests {
     #[test]
     fn saved_changes_form_a_valid_configuration() {
         let dir = tempfile::tempdir().unwrap();
-        let orphaned = orphaned_changes();
+        let orphaned = sample_discarded_config_changes();
         let path = save_orphaned_changes(dir.path(), &orphaned, 1_700_000_001_000).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!(document::parse("aside", &text).unwrap().document, orphaned.document);
@@ -463,11 +475,11 @@ mod tests {
     /// Returns the cluster view of node 1 while its peer is unreachable. `probe` is the result of
     /// the service network probe.
     fn cluster_view_without_peer(
-        policy: PairPolicy,
+        policy: TwoNodePartitionPolicy,
         probe: Option<(Option<bool>, Option<&str>)>,
     ) -> ClusterView {
         use komainu_cluster::api::NodeIdentity;
-        use komainu_cluster::core::PairStatus;
+        use komainu_cluster::core::TwoNodeClusterStatus;
         use komainu_cluster::shell::QuorumKind;
         let address = "192.0.2.1:7800".parse().unwrap();
         let probe = probe.map(|(arbiter, claimed)| ProbeResult {
@@ -489,9 +501,9 @@ mod tests {
             leases: Vec::new(),
             quorum_kind: QuorumKind::PairAvailability,
             is_standalone_mode: false,
-            pair_status: PairStatus {
+            pair_status: TwoNodeClusterStatus {
                 policy,
-                is_pair: true,
+                has_exactly_two_balancers: true,
                 peer: Ok(NodeId(2)),
                 other_nodes: vec![NodeId(2)],
                 peer_unreachable_duration: silent,
@@ -507,25 +519,30 @@ mod tests {
     fn node_without_its_peer_warns_why_it_does_not_take_over() {
         let gateway = Ok(IpAddr::from([192, 0, 2, 254]));
         let shown = |policy, probe, arbiter| {
-            pair_warnings(&cluster_view_without_peer(policy, probe), arbiter, &[])
+            two_node_cluster_warnings(&cluster_view_without_peer(policy, probe), arbiter, &[])
                 .iter()
                 .map(Warning::code)
                 .collect::<Vec<_>>()
                 .join(" ")
         };
         let open = Some((Some(true), None));
-        assert!(shown(PairPolicy::Safety, None, gateway).contains("peer_lost_waiting"));
-        let missing = shown(PairPolicy::Availability, None, Err("name one"));
+        assert!(shown(TwoNodePartitionPolicy::Safety, None, gateway).contains("peer_lost_waiting"));
+        let missing = shown(TwoNodePartitionPolicy::Availability, None, Err("name one"));
         assert!(missing.contains("no_arbiter") && missing.contains("peer_lost_waiting"), "{missing}");
-        let cut_off = shown(PairPolicy::Availability, Some((Some(false), None)), gateway);
+        let cut_off = shown(TwoNodePartitionPolicy::Availability, Some((Some(false), None)), gateway);
         assert!(cut_off.contains("peer_and_gateway_lost"), "{cut_off}");
-        let claimed = shown(PairPolicy::Availability, Some((Some(true), Some("192.0.2.100"))), gateway);
+        let claimed =
+            shown(TwoNodePartitionPolicy::Availability, Some((Some(true), Some("192.0.2.100"))), gateway);
         assert!(claimed.contains("peer_lost_vip_claimed"), "{claimed}");
-        assert!(shown(PairPolicy::Availability, open, gateway).contains("peer_lost_probing"));
-        let claimed = cluster_view_without_peer(PairPolicy::Safety, Some((Some(true), Some("192.0.2.100"))));
+        assert!(shown(TwoNodePartitionPolicy::Availability, open, gateway).contains("peer_lost_probing"));
+        let claimed = cluster_view_without_peer(
+            TwoNodePartitionPolicy::Safety,
+            Some((Some(true), Some("192.0.2.100"))),
+        );
         assert_eq!(standalone_mode_risks(&claimed, "aside").len(), 3);
         assert_eq!(
-            standalone_mode_risks(&cluster_view_without_peer(PairPolicy::Safety, None), "aside").len(),
+            standalone_mode_risks(&cluster_view_without_peer(TwoNodePartitionPolicy::Safety, None), "aside")
+                .len(),
             2
         );
     }

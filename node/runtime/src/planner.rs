@@ -20,7 +20,7 @@ use komainu_proto::network::Network;
 
 /// A forwarding plan, and the services that had to be left out of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ForwardingPlanOutcome {
+pub struct ForwardingPlanWithOmittedServices {
     /// The forwarding plan for the data path. Its revision is the Raft log index of the cluster
     /// state.
     pub forwarding_plan: ForwardingPlan,
@@ -31,7 +31,7 @@ pub struct ForwardingPlanOutcome {
 }
 
 /// Derives the forwarding plan from a cluster state.
-pub fn build_forwarding_plan(state: &State) -> ForwardingPlanOutcome {
+pub fn build_forwarding_plan(state: &State) -> ForwardingPlanWithOmittedServices {
     let mut omitted = Vec::new();
     let mut services = Vec::with_capacity(state.services.len());
     for service in state.services_for_data_path() {
@@ -44,7 +44,7 @@ pub fn build_forwarding_plan(state: &State) -> ForwardingPlanOutcome {
         }
     }
     let groups = state.groups.iter().map(|g| group_forwarding_plan(g)).collect();
-    ForwardingPlanOutcome {
+    ForwardingPlanWithOmittedServices {
         forwarding_plan: ForwardingPlan { revision: state.index, groups, services },
         omitted_services: omitted,
     }
@@ -144,7 +144,7 @@ fn service_forwarding_plan(service: &ServiceState, mode: Mode) -> ServicePlan {
         client_rules: client_access_rules(config),
         client_rate_limit: config.client_rate.unwrap_or(0),
         always_look_up_flows: service.has_overlapping_weight_changes(),
-        maglev_keyed_by_address: service.maglev_tables_hash_backend_address(),
+        maglev_keyed_by_address: service.which_tables_hash_by_address(),
     }
 }
 

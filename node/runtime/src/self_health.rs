@@ -62,7 +62,7 @@ const MAX_PROBED_BACKENDS: usize = 4;
 
 /// The hosts that this node probes to test its connectivity on the service network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ConnectivityArbiter {
+pub enum ConnectivityProbeTarget {
     /// The gateway that is configured in the node file.
     ConfiguredGateway(IpAddr),
     /// The gateway of the interface's default route.
@@ -71,16 +71,16 @@ pub enum ConnectivityArbiter {
     Backends(Vec<IpAddr>),
 }
 
-impl ConnectivityArbiter {
+impl ConnectivityProbeTarget {
     /// Selects the hosts that this node probes to test its connectivity. `named` is the gateway in
     /// the node file, if any.
     pub fn select(
         named: Option<IpAddr>,
         lane: &SharedPacketDataPath,
         state: &State,
-    ) -> Option<ConnectivityArbiter> {
-        let router = || lane.gateways().first().copied().map(ConnectivityArbiter::DefaultGateway);
-        named.map(ConnectivityArbiter::ConfiguredGateway).or_else(router).or_else(|| {
+    ) -> Option<ConnectivityProbeTarget> {
+        let router = || lane.gateways().first().copied().map(ConnectivityProbeTarget::DefaultGateway);
+        named.map(ConnectivityProbeTarget::ConfiguredGateway).or_else(router).or_else(|| {
             let own = lane.links().into_iter().next()?.addresses;
             let near = |address: &IpAddr| {
                 own.iter().any(|(own, len)| same_prefix(*own, *address, *len))
@@ -104,26 +104,25 @@ impl ConnectivityArbiter {
                     }
                 }
             }
-            (!backends.is_empty()).then_some(ConnectivityArbiter::Backends(backends))
+            (!backends.is_empty()).then_some(ConnectivityProbeTarget::Backends(backends))
         })
     }
 
     fn addresses(&self) -> &[IpAddr] {
         match self {
-            ConnectivityArbiter::ConfiguredGateway(one) | ConnectivityArbiter::DefaultGateway(one) => {
-                std::slice::from_ref(one)
-            }
-            ConnectivityArbiter::Backends(all) => all,
+            ConnectivityProbeTarget::ConfiguredGateway(one)
+            | ConnectivityProbeTarget::DefaultGateway(one) => std::slice::from_ref(one),
+            ConnectivityProbeTarget::Backends(all) => all,
         }
     }
 
     fn describe_failure(&self) -> String {
         match self {
-            ConnectivityArbiter::ConfiguredGateway(address)
-            | ConnectivityArbiter::DefaultGateway(address) => {
+            ConnectivityProbeTarget::ConfiguredGateway(address)
+            | ConnectivityProbeTarget::DefaultGateway(address) => {
                 format!("gateway {address} does not respond")
             }
-            ConnectivityArbiter::Backends(all) => {
+            ConnectivityProbeTarget::Backends(all) => {
                 let all: Vec<String> = all.iter().map(ToString::to_string).collect();
                 format!("no backend responds on the service network (probed {})", all.join(", "))
             }
@@ -134,7 +133,7 @@ impl ConnectivityArbiter {
 /// This node's connectivity on the service network, as found by the gateway checks.
 #[derive(Debug, Default)]
 pub struct GatewayReachability {
-    status: Mutex<ArbiterStatus>,
+    status: Mutex<ConnectivityProbeStatus>,
     change_signal: Arc<HealthChangeSignal>,
 }
 
@@ -150,9 +149,9 @@ impl Wake for HealthChangeSignal {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct ArbiterStatus {
+struct ConnectivityProbeStatus {
     /// The gateway or the backends that were probed, if there are any.
-    arbiter: Option<ConnectivityArbiter>,
+    arbiter: Option<ConnectivityProbeTarget>,
     health: Option<Health>,
     last_check_failed: bool,
 }
@@ -165,11 +164,11 @@ impl GatewayReachability {
         known.last_check_failed && known.health != Some(Health::Down)
     }
 
-    fn status(&self) -> ArbiterStatus {
+    fn status(&self) -> ConnectivityProbeStatus {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_status(&self, known: ArbiterStatus) {
+    fn set_status(&self, known: ConnectivityProbeStatus) {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         if *status != known {
             *status = known;
@@ -178,7 +177,7 @@ impl GatewayReachability {
     }
 }
 
-impl ArbiterStatus {
+impl ConnectivityProbeStatus {
     /// Returns true if this node has a host to probe for connectivity, and that host is not known
     /// to be up. This node's health may then depend on the probe results of the other balancers.
     fn is_connectivity_unconfirmed(&self) -> bool {
@@ -191,7 +190,7 @@ impl ArbiterStatus {
     fn is_reachable(&self, others_reach: impl FnOnce() -> bool) -> Option<bool> {
         let health = self.health.unwrap_or(Health::Unknown);
         match (self.arbiter.as_ref()?, health) {
-            (ConnectivityArbiter::ConfiguredGateway(_), health) => Some(health != Health::Down),
+            (ConnectivityProbeTarget::ConfiguredGateway(_), health) => Some(health != Health::Down),
             (_, Health::Up) => Some(true),
             // `Unknown` counts as down, because a switch may block a port for 30 s after its link
             // comes up.
@@ -209,7 +208,7 @@ impl ArbiterStatus {
 /// Runs until the future is dropped, and is cancel-safe.
 pub async fn monitor_node_health(
     lane: SharedPacketDataPath,
-    arbiter: impl Fn() -> Option<ConnectivityArbiter>,
+    arbiter: impl Fn() -> Option<ConnectivityProbeTarget>,
     others_reach: impl Fn() -> bool,
     announce_failure: impl Fn() -> Option<String>,
     has_routing_warning: impl Fn() -> bool,
@@ -263,7 +262,7 @@ fn time_until_next_link_check(since_last_check: Duration) -> Duration {
 fn assess_health(
     links: &[LinkInfo],
     forwarding: Result<(), String>,
-    known: &ArbiterStatus,
+    known: &ConnectivityProbeStatus,
     announce_failure: Option<String>,
     others_reach: impl Fn() -> bool,
 ) -> SelfHealth {
@@ -274,7 +273,7 @@ fn assess_health(
         reasons.push(format!("no link on {}", down.join(", ")));
     }
     if gateway == Some(false) {
-        reasons.extend(known.arbiter.as_ref().map(ConnectivityArbiter::describe_failure));
+        reasons.extend(known.arbiter.as_ref().map(ConnectivityProbeTarget::describe_failure));
     } else if let Some(why) = announce_failure {
         gateway = others_reach().then_some(false);
         reasons.extend(gateway.map(|_| format!("no routes are announced: {why}")));
@@ -331,7 +330,7 @@ impl LinkDownHealthCheckSuppressor {
 /// Checks the gateway periodically until the future is dropped.
 async fn check_gateway(
     lane: SharedPacketDataPath,
-    arbiter: impl Fn() -> Option<ConnectivityArbiter>,
+    arbiter: impl Fn() -> Option<ConnectivityProbeTarget>,
     reachability: &GatewayReachability,
 ) {
     let mut check = GatewayCheck {
@@ -349,14 +348,14 @@ async fn check_gateway(
         let arbiter = arbiter();
         let service = check.data_path.links().into_iter().next();
         let (Some(asked), Some(service)) = (&arbiter, service) else {
-            reachability.set_status(ArbiterStatus::default());
+            reachability.set_status(ConnectivityProbeStatus::default());
             continue;
         };
-        if !service.up && !matches!(asked, ConnectivityArbiter::ConfiguredGateway(_)) {
+        if !service.up && !matches!(asked, ConnectivityProbeTarget::ConfiguredGateway(_)) {
             // Forget earlier results, because the cable may be plugged into a different port.
             counter =
                 RiseFallCounter::new(PASSES_UNTIL_GATEWAY_UP, FAILURES_UNTIL_GATEWAY_DOWN, Health::Unknown);
-            reachability.set_status(ArbiterStatus {
+            reachability.set_status(ConnectivityProbeStatus {
                 arbiter,
                 health: Some(Health::Unknown),
                 last_check_failed: false,
@@ -369,7 +368,7 @@ async fn check_gateway(
             let reason = result.unwrap_or_else(|reason| reason);
             tracing::info!(asked = ?asked.addresses(), %health, reason, "gateway health changed");
         }
-        reachability.set_status(ArbiterStatus {
+        reachability.set_status(ConnectivityProbeStatus {
             arbiter,
             health: Some(counter.health()),
             last_check_failed: latest_failed,
@@ -463,8 +462,11 @@ mod tests {
 
     const TEST_GATEWAY_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 254));
 
-    fn sample_arbiter_status(arbiter: ConnectivityArbiter, health: Health) -> ArbiterStatus {
-        ArbiterStatus {
+    fn sample_connectivity_probe_status(
+        arbiter: ConnectivityProbeTarget,
+        health: Health,
+    ) -> ConnectivityProbeStatus {
+        ConnectivityProbeStatus {
             arbiter: Some(arbiter),
             health: Some(health),
             last_check_failed: health == Health::Down,
@@ -483,9 +485,9 @@ mod tests {
     fn only_a_new_gateway_status_or_the_data_path_ends_a_pause() {
         let reachability = GatewayReachability::default();
         let take_signal = || std::pin::pin!(reachability.change_signal.0.notified()).enable();
-        let gateway = ConnectivityArbiter::DefaultGateway(TEST_GATEWAY_ADDRESS);
+        let gateway = ConnectivityProbeTarget::DefaultGateway(TEST_GATEWAY_ADDRESS);
         for (health, is_new) in [(Health::Up, true), (Health::Up, false), (Health::Down, true)] {
-            reachability.set_status(sample_arbiter_status(gateway.clone(), health));
+            reachability.set_status(sample_connectivity_probe_status(gateway.clone(), health));
             assert_eq!(take_signal(), is_new, "{health}");
             assert_eq!(reachability.status().is_connectivity_unconfirmed(), health == Health::Down);
         }
@@ -497,13 +499,15 @@ mod tests {
 
     #[test]
     fn node_without_faults_is_eligible() {
-        let up =
-            sample_arbiter_status(ConnectivityArbiter::ConfiguredGateway(TEST_GATEWAY_ADDRESS), Health::Up);
+        let up = sample_connectivity_probe_status(
+            ConnectivityProbeTarget::ConfiguredGateway(TEST_GATEWAY_ADDRESS),
+            Health::Up,
+        );
         for known in [
-            ArbiterStatus::default(),
+            ConnectivityProbeStatus::default(),
             up,
-            sample_arbiter_status(
-                ConnectivityArbiter::ConfiguredGateway(TEST_GATEWAY_ADDRESS),
+            sample_connectivity_probe_status(
+                ConnectivityProbeTarget::ConfiguredGateway(TEST_GATEWAY_ADDRESS),
                 Health::Unknown,
             ),
         ] {
@@ -516,8 +520,8 @@ mod tests {
     #[test]
     fn fallback_probe_failure_counts_only_while_another_nodes_probe_succeeds() {
         for arbiter in [
-            ConnectivityArbiter::DefaultGateway(TEST_GATEWAY_ADDRESS),
-            ConnectivityArbiter::Backends(vec![TEST_GATEWAY_ADDRESS]),
+            ConnectivityProbeTarget::DefaultGateway(TEST_GATEWAY_ADDRESS),
+            ConnectivityProbeTarget::Backends(vec![TEST_GATEWAY_ADDRESS]),
         ] {
             for (health, others_reach, gateway) in [
                 (Health::Up, false, Some(true)),
@@ -526,7 +530,7 @@ mod tests {
                 (Health::Unknown, true, Some(false)),
                 (Health::Unknown, false, None),
             ] {
-                let known = sample_arbiter_status(arbiter.clone(), health);
+                let known = sample_connectivity_probe_status(arbiter.clone(), health);
                 let found =
                     assess_health(&[sample_link_info("eth0", true)], Ok(()), &known, None, || others_reach);
                 assert_eq!(found.gateway_reachable, gateway, "{arbiter:?}, {health}, {others_reach}");
@@ -542,7 +546,10 @@ mod tests {
 
     #[test]
     fn node_without_routing_session_is_ineligible_only_if_another_has_one() {
-        let up = sample_arbiter_status(ConnectivityArbiter::DefaultGateway(TEST_GATEWAY_ADDRESS), Health::Up);
+        let up = sample_connectivity_probe_status(
+            ConnectivityProbeTarget::DefaultGateway(TEST_GATEWAY_ADDRESS),
+            Health::Up,
+        );
         for (others_reach, gateway) in [(true, Some(false)), (false, None)] {
             let announce_failure = Some("BIRD is down".to_owned());
             let found =
@@ -561,14 +568,16 @@ mod tests {
     fn every_fault_makes_the_node_ineligible_and_appears_in_the_reason() {
         let up = [sample_link_info("eth0", true), sample_link_info("eth1", true)];
         let one_down = [sample_link_info("eth0", true), sample_link_info("eth1", false)];
-        let silent =
-            sample_arbiter_status(ConnectivityArbiter::ConfiguredGateway(TEST_GATEWAY_ADDRESS), Health::Down);
+        let silent = sample_connectivity_probe_status(
+            ConnectivityProbeTarget::ConfiguredGateway(TEST_GATEWAY_ADDRESS),
+            Health::Down,
+        );
         for (links, fault, known, reason) in [
-            (&one_down, None, &ArbiterStatus::default(), "no link on eth1"),
+            (&one_down, None, &ConnectivityProbeStatus::default(), "no link on eth1"),
             (
                 &up,
                 Some("its receiver ended"),
-                &ArbiterStatus::default(),
+                &ConnectivityProbeStatus::default(),
                 "the data path is not forwarding: its receiver ended",
             ),
             (&up, None, &silent, "gateway 192.0.2.254 does not respond"),
@@ -587,7 +596,7 @@ mod tests {
             assess_health(
                 &[sample_link_info("eth0", eth0), sample_link_info("eth1", eth1)],
                 Ok(()),
-                &ArbiterStatus::default(),
+                &ConnectivityProbeStatus::default(),
                 None,
                 || false,
             )

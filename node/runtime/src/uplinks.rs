@@ -195,7 +195,7 @@ impl UplinkMonitor {
 
 #[cfg(test)]
 mod tests {
-    use komainu_packet::netlink::{Link, XdpState};
+    use komainu_packet::netlink::{AttachedXdpMode, Link};
 
     use super::*;
 
@@ -218,7 +218,7 @@ mod tests {
             carrier: true,
             mtu: 1500,
             gro_max_len: 0,
-            xdp_state: XdpState::None,
+            xdp_state: AttachedXdpMode::None,
         };
         let snapshot = NetworkSnapshot {
             links: Arc::new(vec![link(1), link(2)]),

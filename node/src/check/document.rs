@@ -56,7 +56,8 @@ fn validation_findings(name: &str, document: &Document, lines: &FieldLineNumbers
             let warnings = warnings
                 .into_iter()
                 .filter(|w| !matches!(w.data, Some(ChangeWarning::PreferredNodeUnknown { .. })));
-            let warnings = warnings.chain(no_backend::warnings_for_document(document, &State::default()));
+            let warnings =
+                warnings.chain(no_backend::no_backend_warnings_for_config(document, &State::default()));
             let warnings = warnings
                 .map(|w| Finding::warn(CONFIG_CHECK_LABEL, at(&w.path, &w.value, &w.reason), w.action));
             let haproxy = proxy::check_haproxy_for_config(document);

@@ -12,7 +12,9 @@ use super::Finding;
 
 /// An exclusive claim on interfaces, which is released when it is dropped.
 #[derive(Debug)]
-pub struct ClaimedInterfaces(#[expect(dead_code, reason = "held, never read")] Vec<claim::InterfaceClaim>);
+pub struct ClaimedInterfaces(
+    #[expect(dead_code, reason = "held, never read")] Vec<claim::ExclusiveInterfaceLock>,
+);
 
 impl ClaimedInterfaces {
     /// Claims the interfaces for this process.
@@ -21,7 +23,7 @@ impl ClaimedInterfaces {
     /// Fails if another running process has claimed one of them.
     pub fn acquire(interfaces: &[&str]) -> Result<ClaimedInterfaces, Finding> {
         let claims = interfaces.iter().map(|interface| {
-            claim::InterfaceClaim::new(interface).map_err(|error| match error.kind() {
+            claim::ExclusiveInterfaceLock::new(interface).map_err(|error| match error.kind() {
                 io::ErrorKind::AddrInUse => interface_in_use_failure(interface),
                 _ => Finding::fail(
                     interface_finding_label(interface),

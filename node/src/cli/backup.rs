@@ -348,7 +348,7 @@ async fn restore_cluster_state(
     timeout: Duration,
 ) -> Result<u64, CliError> {
     let mut quorum_wait =
-        RetryUntilQuorum { deadline: tokio::time::Instant::now() + timeout, has_printed_wait_message: false };
+        QuorumWaiter { deadline: tokio::time::Instant::now() + timeout, has_printed_wait_message: false };
     restore_revocations(client, output, backup, &mut quorum_wait).await?;
     restore_certificates(client, output, backup, &mut quorum_wait).await?;
     restore_acme_orders(client, output, backup, &mut quorum_wait).await?;
@@ -384,12 +384,12 @@ async fn restore_cluster_state(
 }
 
 /// Retries requests while the new cluster has no quorum.
-struct RetryUntilQuorum {
+struct QuorumWaiter {
     deadline: tokio::time::Instant,
     has_printed_wait_message: bool,
 }
 
-impl RetryUntilQuorum {
+impl QuorumWaiter {
     /// Sleeps before the next attempt if the request failed only because nodes are missing.
     /// Otherwise, or after the deadline, returns the error.
     async fn sleep_if_retryable(&mut self, output: &Output, status: Status) -> Result<(), CliError> {
@@ -418,7 +418,7 @@ async fn restore_certificates(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut RetryUntilQuorum,
+    quorum_wait: &mut QuorumWaiter,
 ) -> Result<(), CliError> {
     if backup.certificates.is_empty() {
         return Ok(());
@@ -457,7 +457,7 @@ async fn restore_acme_orders(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut RetryUntilQuorum,
+    quorum_wait: &mut QuorumWaiter,
 ) -> Result<(), CliError> {
     let Some(account) = &backup.account else { return Ok(()) };
     let mut admin = client.admin_grpc_client.clone();
@@ -502,7 +502,7 @@ async fn restore_revocations(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut RetryUntilQuorum,
+    quorum_wait: &mut QuorumWaiter,
 ) -> Result<(), CliError> {
     let mut admin = client.admin_grpc_client.clone();
     for saved in &backup.revocations {
@@ -522,7 +522,7 @@ async fn restore_alert_receivers(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut RetryUntilQuorum,
+    quorum_wait: &mut QuorumWaiter,
 ) -> Result<(), CliError> {
     if backup.receivers.is_empty() {
         return Ok(());
@@ -543,7 +543,7 @@ async fn apply_document(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut RetryUntilQuorum,
+    quorum_wait: &mut QuorumWaiter,
 ) -> Result<u64, CliError> {
     let parsed = document::parse("backup", &backup.document)?.document;
     let request =

@@ -16,7 +16,7 @@ pub async fn downgrade_blocker(client: &Client) -> Result<Option<String>, CliErr
     let history = client.await_response_with_timeout(admin.history(HistoryRequest {})).await?.entries;
     for (newer, entry) in history.iter().enumerate() {
         let (_, document) = document::fetch_config_revision(client, Some(entry.revision)).await?;
-        let Some(place) = Command::first_setting_previous_release_lacks(document) else { continue };
+        let Some(place) = Command::find_setting_needing_newer_release(document) else { continue };
         let until = match newer {
             0 => "the setting is in the active configuration".to_owned(),
             _ => format!(

@@ -27,9 +27,9 @@ fn resolve_time_range_unix_ms(
         None => Err(CliError::new(format!(
             "--since {} ({}) is not before --until {} ({}); choose an earlier start",
             since.text,
-            clock::format_local(since.unix_ms),
+            clock::format_as_local_time(since.unix_ms),
             until.text,
-            clock::format_local(until.unix_ms)
+            clock::format_as_local_time(until.unix_ms)
         ))),
     }
 }

@@ -60,7 +60,7 @@ use node::Node;
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node with an owner hook gets this much extra time to shut down. The cloud provider needs that
 /// time to move the VIPs to another node. The unit file allows 30 s in total.
-const ADDRESS_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+const CLOUD_VIP_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the remaining tasks may run after all components have stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of Tokio worker threads. They run health checks, the admin API and log
@@ -120,7 +120,7 @@ async fn run_node(config: NodeConfig, choice: Option<DataPathChoice>) -> Result<
         ended = node.wait_for_failure() => Some(ended),
     };
     systemd::notify_stopping();
-    let limit = STOP_TIMEOUT + config.owner_hook.as_ref().map_or(Duration::ZERO, |_| ADDRESS_MOVE_TIMEOUT);
+    let limit = STOP_TIMEOUT + config.owner_hook.as_ref().map_or(Duration::ZERO, |_| CLOUD_VIP_MOVE_TIMEOUT);
     tokio::select! {
         () = stop_node(&mut node, &config, limit) => {}
         name = signals.wait_for_stop() => {

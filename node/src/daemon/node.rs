@@ -31,7 +31,7 @@ use komainu_console::Console;
 use komainu_health::probe::NetworkProber;
 use komainu_health::schedule::HealthChecker;
 use komainu_http::acme;
-use komainu_http::proxy::{ProxyNetwork, ProxyStatistics, ProxySupervisor};
+use komainu_http::proxy::{LocalProxyRouteManager, ProxyStatistics, ProxySupervisor};
 use komainu_packet::lane::kernel::DataPathChoice;
 use komainu_packet::lane::{self, SharedPacketDataPath};
 use komainu_packet::time::BootTime;
@@ -42,17 +42,19 @@ use komainu_runtime::backend_dns::BackendResolver;
 use komainu_runtime::flow_sync::FlowSync;
 use komainu_runtime::health_targets::HealthCheckedServices;
 use komainu_runtime::installer::{
-    DataPathAdapter, ForwardingTableInstaller, InstallStatus, proxy_reachability,
+    DataPathAdapter, ForwardingTableInstallStatus, ForwardingTableInstaller, proxy_reachability,
 };
 use komainu_runtime::misdirected_traffic;
-use komainu_runtime::owner_hook::{self, AddressMoveTracker};
+use komainu_runtime::owner_hook::{self, OwnerHookProgressTracker};
 use komainu_runtime::pair;
-use komainu_runtime::readiness::{self, ReadinessSources, TrackedChecks};
+use komainu_runtime::readiness::{self, ReadinessSignalSources, TrackedChecks};
 use komainu_runtime::routing::monitor::RoutingMonitor;
 use komainu_runtime::self_health;
-use komainu_runtime::self_health::{ConnectivityArbiter, GatewayReachability, LinkDownHealthCheckSuppressor};
+use komainu_runtime::self_health::{
+    ConnectivityProbeTarget, GatewayReachability, LinkDownHealthCheckSuppressor,
+};
 use komainu_runtime::uplinks::UplinkMonitor;
-use komainu_runtime::vip_probe::{self, VipProbes};
+use komainu_runtime::vip_probe::{self, SharedVipProbeResults};
 use komainu_system::listener_retry::UnavailableListeners;
 use komainu_view::build;
 use tokio::runtime::Handle;
@@ -147,9 +149,9 @@ impl Node {
                 .unwrap_or_default()
         });
         let proxy_stats = Arc::new(ProxyStatistics::default());
-        let vip_probes = Arc::new(VipProbes::default());
+        let vip_probes = Arc::new(SharedVipProbeResults::default());
         let server_names = Arc::new(BackendResolver::default());
-        let delivery = Arc::new(AddressMoveTracker::new(config));
+        let delivery = Arc::new(OwnerHookProgressTracker::new(config));
         let speaker = Arc::new(RoutingMonitor::default());
         let failed_trials = Arc::new(readiness::FailedTrials::default());
         let misdirected_traffic = Arc::new(misdirected_traffic::MisdirectedTraffic::default());
@@ -202,7 +204,7 @@ impl Node {
         }
 
         let self_health = Arc::new(Mutex::new(SelfHealth::default()));
-        let install = Arc::new(Mutex::new(InstallStatus::default()));
+        let install = Arc::new(Mutex::new(ForwardingTableInstallStatus::default()));
         let data_path = match path {
             Some(path) => {
                 let secret = persistent_secret.clone();
@@ -258,7 +260,7 @@ impl Node {
         let (stop_admin, stopped) = watch::channel(false);
         let status = facts.clone();
         let collect_warnings: WarningSource = Arc::new(move || status.warnings());
-        queries.attach_warnings(collect_warnings.clone());
+        queries.set_warning_source(collect_warnings.clone());
         let context = Context {
             cluster: cluster.clone(),
             data_path: lane,
@@ -283,7 +285,7 @@ impl Node {
             })?,
             daemon_started_at: started,
         };
-        queries.attach_context(context.clone());
+        queries.set_api_context(context.clone());
         let record = context.history_store.clone();
         let recording = komainu_admin::api::recorder::run_recorder(context.clone());
         tasks.spawn(async move {
@@ -338,7 +340,7 @@ impl Node {
                 running.await;
                 FatalDaemonError::ComponentStopped("the owner hook task")
             });
-            let following = owner_hook::former_owner::track_outgoing_address_moves(
+            let following = owner_hook::former_owner::track_outgoing_vip_moves(
                 d.data_path_adapter.clone(),
                 cluster.clone(),
             );
@@ -398,7 +400,7 @@ impl Node {
                 // `propagate_cluster_state_changes` reports.
                 std::future::pending().await
             });
-            let sources = ReadinessSources {
+            let sources = ReadinessSignalSources {
                 data_path: d.data_path_adapter.clone(),
                 health_checker: d.health_checker.clone(),
                 tracked_checks: d.tracked_checks.clone(),
@@ -630,11 +632,11 @@ fn start_data_path(
     cluster: &ClusterHandle,
     secret: Option<ClusterKey>,
     proxy_stats: Arc<ProxyStatistics>,
-    install: Arc<Mutex<InstallStatus>>,
+    install: Arc<Mutex<ForwardingTableInstallStatus>>,
 ) -> Result<RunningDataPath, FatalDaemonError> {
     // A node with a data path always has a service interface.
     let interface = config.service_network.as_ref().map_or("", |service| &service.interface);
-    let network = Arc::new(ProxyNetwork::new(config.id, path.data_path_state().clone(), interface));
+    let network = Arc::new(LocalProxyRouteManager::new(config.id, path.data_path_state().clone(), interface));
     path.set_proxy_network(network.clone());
     let proxy =
         ProxySupervisor::start(config.id, cluster.clone(), network, secret, &config.run_dir, proxy_stats);
@@ -718,7 +720,7 @@ fn watch_own_health(
             ));
         };
         let arbiter =
-            || ConnectivityArbiter::select(named, &lane, &cluster.cluster_view_watch().borrow().state);
+            || ConnectivityProbeTarget::select(named, &lane, &cluster.cluster_view_watch().borrow().state);
         let watched = self_health::monitor_node_health(
             lane.clone(),
             arbiter,

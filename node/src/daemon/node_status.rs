@@ -24,17 +24,17 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Role;
 use komainu_runtime::backend_dns::BackendResolver;
 use komainu_runtime::flow_sync::FlowSync;
-use komainu_runtime::installer::{DataPathAdapter, InstallStatus};
+use komainu_runtime::installer::{DataPathAdapter, ForwardingTableInstallStatus};
 use komainu_runtime::misdirected_traffic::MisdirectedTraffic;
 use komainu_runtime::neighbours;
 use komainu_runtime::networks;
-use komainu_runtime::owner_hook::AddressMoveTracker;
+use komainu_runtime::owner_hook::OwnerHookProgressTracker;
 use komainu_runtime::pair;
 use komainu_runtime::planner;
 use komainu_runtime::readiness::{self, FailedTrials, TrackedChecks};
 use komainu_runtime::routing::monitor::RoutingMonitor;
 use komainu_runtime::uplinks::UplinkMonitor;
-use komainu_runtime::vip_probe::VipProbes;
+use komainu_runtime::vip_probe::SharedVipProbeResults;
 use komainu_system::disk::low_space_warning;
 use komainu_system::host;
 use komainu_system::listener_retry::UnavailableListeners;
@@ -72,15 +72,15 @@ pub(super) struct DataPathStatus {
     pub(super) proxy_statistics: Arc<ProxyStatistics>,
     pub(super) health_checker: Arc<HealthChecker>,
     pub(super) tracked_checks: Arc<TrackedChecks>,
-    pub(super) vip_probes: Arc<VipProbes>,
-    pub(super) routed_traffic: networks::RoutedAddressTrafficBaselines,
+    pub(super) vip_probes: Arc<SharedVipProbeResults>,
+    pub(super) routed_traffic: networks::TrafficCountersAtRouteWithdrawal,
     pub(super) backend_resolver: Arc<BackendResolver>,
-    pub(super) address_move_tracker: Arc<AddressMoveTracker>,
+    pub(super) address_move_tracker: Arc<OwnerHookProgressTracker>,
     pub(super) routing_monitor: Arc<RoutingMonitor>,
     pub(super) misdirected_traffic: Arc<MisdirectedTraffic>,
     pub(super) uplink_monitor: Arc<UplinkMonitor>,
     pub(super) failed_trials: Arc<FailedTrials>,
-    pub(super) table_install_status: Arc<Mutex<InstallStatus>>,
+    pub(super) table_install_status: Arc<Mutex<ForwardingTableInstallStatus>>,
 }
 
 impl NodeStatus {
@@ -178,7 +178,7 @@ impl NodeStatus {
                 &view.state,
                 &self.has_reached_peer,
             );
-            warnings.extend(pair::pair_warnings(
+            warnings.extend(pair::two_node_cluster_warnings(
                 &view,
                 arbiter,
                 &pair::list_discarded_change_files(&self.config.data_dir),
@@ -379,7 +379,7 @@ mod tests {
             leases: vec![],
             quorum_kind: QuorumKind::Witness,
             is_standalone_mode: false,
-            pair_status: komainu_cluster::core::PairStatus::unpaired("a test"),
+            pair_status: komainu_cluster::core::TwoNodeClusterStatus::unpaired("a test"),
             warnings: vec![],
             heartbeat_stall_stats: Default::default(),
             snapshot_taken_at: komainu_cluster::time::Instant(0),

@@ -16,7 +16,7 @@ use komainu_cluster::shell::ClusterHandle;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The process is aborted after this many consecutive checks without progress. The detector counts
 /// checks instead of elapsed time, so pausing the machine or the process causes no false alarm.
-const MAX_STALLED_CHECKS: u32 = 10;
+const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 10;
 
 /// Starts watching the current Tokio runtime for the rest of its life.
 ///
@@ -46,7 +46,7 @@ pub(super) fn start_stall_detector(cluster: ClusterHandle) -> io::Result<()> {
             std::thread::sleep(CHECK_INTERVAL);
             if watch.is_stalled(progress.load(Ordering::Relaxed)) && Arc::strong_count(&progress) > 1 {
                 tracing::error!(
-                    "health checks and the admin API have stalled for {MAX_STALLED_CHECKS} s; aborting the \
+                    "health checks and the admin API have stalled for {MAX_CHECKS_WITHOUT_PROGRESS} s; aborting the \
                      process so that another node takes over"
                 );
                 komainu_system::logging::flush();
@@ -69,7 +69,7 @@ impl StallDetector {
         self.stalled_checks =
             if progress == self.last_progress_counter { self.stalled_checks + 1 } else { 0 };
         self.last_progress_counter = progress;
-        self.stalled_checks >= MAX_STALLED_CHECKS
+        self.stalled_checks >= MAX_CHECKS_WITHOUT_PROGRESS
     }
 }
 
@@ -80,9 +80,9 @@ mod tests {
     #[test]
     fn only_consecutive_checks_without_progress_count_as_a_stall() {
         let mut watch = StallDetector::default();
-        assert!((1..MAX_STALLED_CHECKS).all(|_| !watch.is_stalled(0)));
+        assert!((1..MAX_CHECKS_WITHOUT_PROGRESS).all(|_| !watch.is_stalled(0)));
         assert!(!watch.is_stalled(1));
-        assert!((1..MAX_STALLED_CHECKS).all(|_| !watch.is_stalled(1)));
+        assert!((1..MAX_CHECKS_WITHOUT_PROGRESS).all(|_| !watch.is_stalled(1)));
         assert!(watch.is_stalled(1));
     }
 }

@@ -8,7 +8,7 @@ use nix::sys::statvfs::statvfs;
 
 /// The low disk space warning is never raised if more than this many bytes are free. The Raft store
 /// needs only tens of megabytes.
-const NO_WARNING_FREE_DISK_BYTES: u64 = 1 << 30;
+const AMPLE_FREE_DISK_BYTES: u64 = 1 << 30;
 /// The divisor for the free space threshold of a small disk. The disk counts as nearly full if less
 /// than `size / divisor` is free.
 const MAX_DISK_SIZE_TO_FREE_RATIO: u64 = 20;
@@ -25,7 +25,7 @@ pub fn low_space_warning(dir: &Path) -> Option<Warning> {
 }
 
 fn is_nearly_full(all: u64, free: u64) -> bool {
-    free < NO_WARNING_FREE_DISK_BYTES.min(all / MAX_DISK_SIZE_TO_FREE_RATIO)
+    free < AMPLE_FREE_DISK_BYTES.min(all / MAX_DISK_SIZE_TO_FREE_RATIO)
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ pub fn count_failed_backends(state: &State) -> u64 {
         });
         failed.map(|backend| &backend.config.name).collect::<std::collections::BTreeSet<_>>().len() as u64
     };
-    state.vip_entries_by_service().map(count).sum()
+    state.per_vip_states_by_service().map(count).sum()
 }
 
 /// Returns the failed backends of a service in a status response.

@@ -135,9 +135,10 @@ impl Serialize for MessageJson<'_> {
                 JsonDialect::Cli if is_unset || (is_empty && name == NULLABLE_JSON_STRING_FIELD) => {
                     map.serialize_entry(field.name(), &())?
                 }
-                dialect => {
-                    map.serialize_entry(field.name(), &ValueJson { value: &value, field: &field, dialect })?
-                }
+                dialect => map.serialize_entry(
+                    field.name(),
+                    &ProtobufValueAsJson { value: &value, field: &field, dialect },
+                )?,
             }
         }
         map.end()
@@ -150,15 +151,15 @@ fn is_unspecified(value: &Value, field: &FieldDescriptor) -> bool {
 }
 
 /// The value of a protobuf field, or one element of a repeated field.
-struct ValueJson<'a> {
+struct ProtobufValueAsJson<'a> {
     value: &'a Value,
     field: &'a FieldDescriptor,
     dialect: JsonDialect,
 }
 
-impl Serialize for ValueJson<'_> {
+impl Serialize for ProtobufValueAsJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let ValueJson { value, field, dialect } = *self;
+        let ProtobufValueAsJson { value, field, dialect } = *self;
         match value {
             Value::Bool(value) => serializer.serialize_bool(*value),
             Value::I32(value) => serializer.serialize_i32(*value),
@@ -197,12 +198,12 @@ impl Serialize for ValueJson<'_> {
                         .map_or(&zero, |(_, value)| value);
                     let name = entry.get_field_by_number(1);
                     let name = name.as_deref().and_then(Value::as_str).unwrap_or_default();
-                    map.serialize_entry(name, &ValueJson { value, field, dialect })?;
+                    map.serialize_entry(name, &ProtobufValueAsJson { value, field, dialect })?;
                 }
                 map.end()
             }
             Value::List(all) => {
-                serializer.collect_seq(all.iter().map(|value| ValueJson { value, field, dialect }))
+                serializer.collect_seq(all.iter().map(|value| ProtobufValueAsJson { value, field, dialect }))
             }
             Value::Map(_) => Err(S::Error::custom("the API has no map fields")),
         }

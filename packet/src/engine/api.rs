@@ -44,7 +44,7 @@ pub struct Engine {
 ///
 /// # Errors
 /// The forwarding plan is inconsistent or exceeds a limit.
-pub fn compile_plan(
+pub fn compile_forwarding_tables(
     plan: ForwardingPlan,
     previous: Option<&ForwardingTables>,
 ) -> Result<ForwardingTables, PlanError> {
@@ -66,7 +66,7 @@ impl Engine {
     /// # Errors
     /// The forwarding plan is inconsistent or exceeds a limit. The previous tables stay active.
     pub fn install_plan(&mut self, plan: ForwardingPlan, now: BootTime) -> Result<(), PlanError> {
-        let tables = compile_plan(plan, Some(&self.forwarding_tables))?;
+        let tables = compile_forwarding_tables(plan, Some(&self.forwarding_tables))?;
         self.swap_forwarding_tables(Arc::new(tables), now);
         Ok(())
     }
@@ -317,7 +317,7 @@ impl Engine {
     /// Returns [`Engine::counters`] plus the traffic that the eBPF program forwarded. The callback
     /// `passed` takes a backend's index and returns the eBPF program's traffic counters for that
     /// backend.
-    pub fn counters_with_offloaded(
+    pub fn counters_including_ebpf_traffic(
         &self,
         now: BootTime,
         mut passed: impl FnMut(u32) -> Option<OffloadedTraffic>,
@@ -379,13 +379,13 @@ impl Engine {
     /// Applies flow updates from another node. `current_round` is the non-zero number of the
     /// synchronisation round. If this node holds a VIP group's lease, this node's own flows in that
     /// group take precedence over the updates.
-    pub fn adopt_flow_updates(
+    pub fn apply_flow_updates_from_peer(
         &mut self,
         updates: &[FlowUpdate],
         current_round: u32,
         now: BootTime,
     ) -> FlowImportCounts {
-        self.synced_flow_importer(now).adopt_flow_updates(updates, current_round, now)
+        self.synced_flow_importer(now).apply_flow_updates_from_peer(updates, current_round, now)
     }
 
     /// Removes stale flows of `groups` after a full synchronisation, except in groups whose lease

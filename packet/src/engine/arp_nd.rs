@@ -23,7 +23,7 @@ use super::replies::ReplyBuilder;
 use crate::drops::Reason;
 use crate::tables::AddressRoles;
 use crate::wire::ethernet::{self, Mac};
-use crate::wire::{DissectedFrame, IpInfo, arp, bytes, ndp};
+use crate::wire::{DissectedFrame, ParsedIpHeaders, arp, bytes, ndp};
 
 /// Handles ARP and neighbour discovery, and queues address conflicts. Each handled message is
 /// counted as an [`Event`].
@@ -72,7 +72,9 @@ impl NeighbourResponder {
         if !ethernet::is_unicast(message.sender_mac) {
             return Err(Reason::BadField.into());
         }
-        replies.begin_frame(frame, d.l3_offset, message.sender_mac, own).extend_from_slice(&reply.to_bytes());
+        replies
+            .write_reply_ethernet_header(frame, d.l3_offset, message.sender_mac, own)
+            .extend_from_slice(&reply.to_bytes());
         Ok((Event::ArpAnswered, Verdict::Reply { port: cx.ingress_port, lease_condition: required_lease }))
     }
 
@@ -85,7 +87,7 @@ impl NeighbourResponder {
         replies: &mut ReplyBuilder,
         frame: &[u8],
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         own: Mac,
     ) -> Result<(Event, Verdict), NotForwarded> {
         let message = match ndp::NdpMessage::parse(frame, ip) {
@@ -134,7 +136,11 @@ impl NeighbourResponder {
                     Some(mac) if ethernet::is_unicast(mac) => mac,
                     _ => d.src,
                 };
-                answer.append_packet(target, dst, replies.begin_frame(frame, d.l3_offset, dst_mac, own));
+                answer.append_packet(
+                    target,
+                    dst,
+                    replies.write_reply_ethernet_header(frame, d.l3_offset, dst_mac, own),
+                );
                 Ok((
                     Event::NdAnswered,
                     Verdict::Reply { port: cx.ingress_port, lease_condition: required_lease },

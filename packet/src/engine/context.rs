@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::frame::{LeaseCondition, LeasePermission};
+use super::frame::{LeasePermission, LeaseRequiredToSend};
 use crate::drops::Reason;
 use crate::lease::LeaseTable;
 use crate::neighbour::NextHopLookup;
@@ -22,8 +22,9 @@ pub(crate) struct FrameContext<'a> {
 }
 
 impl FrameContext<'_> {
-    pub(crate) fn require_forwarding_lease(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
-        let required_lease = LeaseCondition { vip_group_id: group, permission: LeasePermission::Forward };
+    pub(crate) fn require_forwarding_lease(&self, group: u32) -> Result<LeaseRequiredToSend, NotForwarded> {
+        let required_lease =
+            LeaseRequiredToSend { vip_group_id: group, permission: LeasePermission::Forward };
         if required_lease.is_satisfied(self.leases, self.now) {
             return Ok(required_lease);
         }
@@ -31,8 +32,9 @@ impl FrameContext<'_> {
         Err(NotForwarded::Drop(Reason::NoLease))
     }
 
-    pub(crate) fn require_arp_reply_lease(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
-        let required_lease = LeaseCondition { vip_group_id: group, permission: LeasePermission::Respond };
+    pub(crate) fn require_arp_reply_lease(&self, group: u32) -> Result<LeaseRequiredToSend, NotForwarded> {
+        let required_lease =
+            LeaseRequiredToSend { vip_group_id: group, permission: LeasePermission::Respond };
         if required_lease.is_satisfied(self.leases, self.now) {
             Ok(required_lease)
         } else {
@@ -49,11 +51,11 @@ pub(crate) enum NotForwarded {
     /// The frame is dropped without a response.
     Drop(Reason),
     /// The frame is dropped and the client receives a TCP reset.
-    Reset(LeaseCondition),
+    Reset(LeaseRequiredToSend),
     /// The frame is dropped for this reason, and the client is rejected as if the port were closed.
-    Reject(LeaseCondition, Reason),
+    Reject(LeaseRequiredToSend, Reason),
     /// The frame is dropped and its sender receives an ICMP error from the given address.
-    SendIcmpError(LeaseCondition, IpAddr, IcmpError),
+    SendIcmpError(LeaseRequiredToSend, IpAddr, IcmpError),
 }
 
 /// An ICMP error that the engine generates.

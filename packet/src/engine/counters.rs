@@ -65,7 +65,7 @@ events! {
 impl Event {
     /// The events that are counted in addition to a frame's main counter. Apart from these events,
     /// each frame increments exactly one drop or event counter.
-    pub const EVENTS_COUNTED_IN_ADDITION: &'static [Event] = &[
+    pub const SECONDARY_FRAME_EVENTS: &'static [Event] = &[
         Event::IcmpErrorSent,
         Event::AwaitedNeighbour,
         Event::FlowEvicted,

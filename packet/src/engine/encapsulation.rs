@@ -9,7 +9,7 @@ use super::frame::{FrameMut, Gso};
 use crate::checksum::{OnesComplementSum, udp_wire_checksum};
 use crate::wire::ethernet::Mac;
 use crate::wire::tunnel::Encapsulation;
-use crate::wire::{IpInfo, Transport, bytes, fragment, ipv4, ipv6, proto, udp};
+use crate::wire::{ParsedIpHeaders, Transport, bytes, fragment, ipv4, ipv6, proto, udp};
 
 /// When a GSO frame is segmented, only the last segment keeps the TCP flags FIN and PSH, and only
 /// the first segment keeps CWR.
@@ -49,7 +49,7 @@ impl EncapsulationBuffer {
     }
 
     /// Segments `frame` if necessary and encapsulates each packet. VLAN tags are preserved.
-    pub(crate) fn encapsulate(&mut self, frame: &FrameMut<'_>, ip: &IpInfo, outer: &OuterHeaders) {
+    pub(crate) fn encapsulate(&mut self, frame: &FrameMut<'_>, ip: &ParsedIpHeaders, outer: &OuterHeaders) {
         self.encapsulate_and_fragment(frame, ip, outer, usize::MAX);
     }
 
@@ -58,7 +58,7 @@ impl EncapsulationBuffer {
     pub(crate) fn encapsulate_and_fragment(
         &mut self,
         frame: &FrameMut<'_>,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         outer: &OuterHeaders,
         mtu: usize,
     ) {
@@ -100,7 +100,7 @@ impl EncapsulationBuffer {
     /// Appends the encapsulated frame `oversized` in fragments. In IPv4 the inner packet is
     /// fragmented (RFC 2003 §5.1). In IPv6 only a packet's source may fragment it, so the outer
     /// packet is fragmented (RFC 2473 §7.1).
-    fn append_fragments(&mut self, oversized: &[u8], ip: &IpInfo, outer: &OuterHeaders, mtu: usize) {
+    fn append_fragments(&mut self, oversized: &[u8], ip: &ParsedIpHeaders, outer: &OuterHeaders, mtu: usize) {
         let link = bytes::clamped_slice(oversized, 0, ip.l3_offset);
         let packet = bytes::clamped_slice(oversized, ip.l3_offset, usize::MAX);
         let (frames, ends) = (&mut self.frames, &mut self.frame_end_offsets);
@@ -127,7 +127,10 @@ impl EncapsulationBuffer {
 
 /// Splits a frame into the headers that every segment repeats, the payload, and the payload size
 /// per segment.
-fn split_headers_and_payload<'a>(frame: &'a FrameMut<'_>, ip: &IpInfo) -> (&'a [u8], &'a [u8], usize) {
+fn split_headers_and_payload<'a>(
+    frame: &'a FrameMut<'_>,
+    ip: &ParsedIpHeaders,
+) -> (&'a [u8], &'a [u8], usize) {
     let l4_len = match ip.transport {
         Transport::Tcp { header_len, .. } => header_len,
         Transport::Udp { .. } => udp::HEADER_LEN,
@@ -148,7 +151,7 @@ fn split_headers_and_payload<'a>(frame: &'a FrameMut<'_>, ip: &IpInfo) -> (&'a [
 
 /// Adjusts the copied headers for segment `n` of a GSO frame. `from` is the segment's offset in the
 /// frame's payload.
-fn adjust_segment_headers(packet: &mut [u8], ip: &IpInfo, from: usize, (n, is_last): (usize, bool)) {
+fn adjust_segment_headers(packet: &mut [u8], ip: &ParsedIpHeaders, from: usize, (n, is_last): (usize, bool)) {
     let (len, l4) = (packet.len(), ip.l4_offset - ip.l3_offset);
     if ip.is_v6() {
         bytes::put_u16(packet, IPV6_PAYLOAD_LEN_OFFSET, (len - ipv6::HEADER_LEN) as u16);
@@ -172,7 +175,7 @@ fn adjust_segment_headers(packet: &mut [u8], ip: &IpInfo, from: usize, (n, is_la
 }
 
 /// Computes the L4 checksum.
-fn fill_checksum(packet: &mut [u8], ip: &IpInfo) {
+fn fill_checksum(packet: &mut [u8], ip: &ParsedIpHeaders) {
     let (Some(at), l4) = (ip.l4_checksum_offset(), ip.l4_offset - ip.l3_offset) else { return };
     bytes::put_u16(packet, at - ip.l3_offset, 0);
     let body = bytes::clamped_slice(packet, l4, usize::MAX);

@@ -77,6 +77,6 @@ pub enum SnatReservation {
 ///
 /// This includes closed offloaded flows. The program uses the same timestamp to decide whether to
 /// reopen such a flow, and must not reopen it while the engine removes it.
-pub(crate) fn last_seen_in_cache(cache: &dyn FlowCache, flow: &Flow) -> Option<BootTime> {
+pub(crate) fn last_forwarded_by_ebpf_at(cache: &dyn FlowCache, flow: &Flow) -> Option<BootTime> {
     if flow.is_in_steady_state() || cache.is_offloaded(flow) { cache.last_forwarded_at(flow) } else { None }
 }

@@ -13,7 +13,7 @@ pub const HYPERLOGLOG_REGISTER_COUNT: usize = 256;
 /// Number of hash bits that select the HyperLogLog register.
 const REGISTER_INDEX_BITS: u32 = 8;
 /// 2³² divided by the golden ratio (Knuth, The Art of Computer Programming, volume 3, 6.4).
-const GOLDEN_RATIO_MULTIPLIER: u32 = 0x9e37_79b1;
+const FIBONACCI_HASH_MULTIPLIER: u32 = 0x9e37_79b1;
 /// Length of one estimation window in nanoseconds (3 s). This is longer than the pauses of a busy
 /// connection. A flow that is idle for 6 s is not counted.
 const ESTIMATION_WINDOW_NS: u64 = 3_000_000_000;
@@ -44,7 +44,7 @@ impl FlowCountEstimator {
         let windows = self.windows.get_or_insert_with(|| Box::new([[0; HYPERLOGLOG_REGISTER_COUNT]; 2]));
         // The upper bits of the flow hash select the backend, so they are not uniformly distributed
         // among one backend's flows. The multiplication mixes the lower bits into the upper bits.
-        let hash = hash.wrapping_mul(GOLDEN_RATIO_MULTIPLIER);
+        let hash = hash.wrapping_mul(FIBONACCI_HASH_MULTIPLIER);
         let rank = ((hash << REGISTER_INDEX_BITS) | 1 << (REGISTER_INDEX_BITS - 1)).leading_zeros() as u8 + 1;
         let register =
             &mut windows[(self.window_number & 1) as usize][(hash >> (32 - REGISTER_INDEX_BITS)) as usize];

@@ -91,8 +91,8 @@ pub(crate) struct SyncedFlowImporter<'a> {
 }
 
 impl SyncedFlowImporter<'_> {
-    /// See [`Engine::adopt_flow_updates`](super::Engine::adopt_flow_updates).
-    pub(crate) fn adopt_flow_updates(
+    /// See [`Engine::apply_flow_updates_from_peer`](super::Engine::apply_flow_updates_from_peer).
+    pub(crate) fn apply_flow_updates_from_peer(
         &mut self,
         updates: &[FlowUpdate],
         current_round: u32,
@@ -134,7 +134,7 @@ impl SyncedFlowImporter<'_> {
         });
         let stale: Vec<FlowId> = stale.map(|(id, _)| id).collect();
         for id in stale {
-            self.remove_adopted_flow(id);
+            self.remove_flow_without_notifying_peers(id);
         }
         (to < self.flows.flow_table.allocated_slot_count()).then_some(to)
     }
@@ -223,14 +223,14 @@ impl SyncedFlowImporter<'_> {
             if is_sole_owner && !is_unconfirmed_copy {
                 return FlowImportResult::Rejected;
             }
-            self.remove_adopted_flow(id);
+            self.remove_flow_without_notifying_peers(id);
         }
         if let Some(other) = backend_side.and_then(|bound| self.flows.flow_table.find_by_backend_key(&bound))
         {
             if is_sole_owner {
                 return FlowImportResult::Rejected;
             }
-            self.remove_adopted_flow(other);
+            self.remove_flow_without_notifying_peers(other);
         }
         let flows = &mut *self.flows;
         let shared = backend_side.filter(|bound| is_in_ebpf_snat_range(bound.snat_port));
@@ -276,19 +276,19 @@ impl SyncedFlowImporter<'_> {
     }
 
     fn remove_by_flow_key(&mut self, name: &FlowKey, now: BootTime) -> FlowImportResult {
-        let Some(index) = self.adoptable_service_index(name.service, now) else {
+        let Some(index) = self.service_index_if_accepting_sync(name.service, now) else {
             return FlowImportResult::Rejected;
         };
         let key =
             FlowKey { service: self.flows.service_and_backend_states.service_state_index(index), ..*name };
         if let Some(id) = self.flows.flow_table.find(&key) {
-            self.close_adopted_flow(id, index, now);
+            self.close_flow_ended_on_peer(id, index, now);
         }
         FlowImportResult::Applied
     }
 
     fn remove_by_snat_binding(&mut self, binding: &FlowSnatBinding, now: BootTime) -> FlowImportResult {
-        let Some(index) = self.adoptable_service_index(binding.service, now) else {
+        let Some(index) = self.service_index_if_accepting_sync(binding.service, now) else {
             return FlowImportResult::Rejected;
         };
         let service = &self.forwarding_tables.services()[usize::from(index)];
@@ -315,7 +315,7 @@ impl SyncedFlowImporter<'_> {
                     .next()
             });
         if let Some(id) = id {
-            self.close_adopted_flow(id, index, now);
+            self.close_flow_ended_on_peer(id, index, now);
         }
         FlowImportResult::Applied
     }
@@ -323,7 +323,7 @@ impl SyncedFlowImporter<'_> {
     /// Handles a peer's report that a flow has ended. Like the peer, this node keeps a full-NAT TCP
     /// flow in the closed state while the backend may still be in TIME_WAIT. Both nodes therefore
     /// agree on the free SNAT ports, and select the same port for a new connection.
-    fn close_adopted_flow(&mut self, id: FlowId, index: u16, now: BootTime) {
+    fn close_flow_ended_on_peer(&mut self, id: FlowId, index: u16, now: BootTime) {
         let flow = self.flows.flow_table.get(id);
         // Keep the flow if its backend is dead, so that this node can reset the connection too. In
         // an active-active group, another node may send the client a TCP probe. The client's
@@ -338,7 +338,7 @@ impl SyncedFlowImporter<'_> {
             return;
         }
         if flow.backend_key().is_none() || flow.state() == State::Udp {
-            return self.remove_adopted_flow(id);
+            return self.remove_flow_without_notifying_peers(id);
         }
         let idle = self.forwarding_tables.services()[usize::from(index)].idle_timeout;
         self.flows.flow_table.set_synced(id, false);
@@ -352,14 +352,14 @@ impl SyncedFlowImporter<'_> {
 
     /// Returns the index of a service in the forwarding tables, if this node accepts other nodes'
     /// updates for it.
-    fn adoptable_service_index(&self, service: u32, now: BootTime) -> Option<u16> {
+    fn service_index_if_accepting_sync(&self, service: u32, now: BootTime) -> Option<u16> {
         let index = self.forwarding_tables.service_index(service)?;
         let service = &self.forwarding_tables.services()[usize::from(index)];
         (service.all_active || !self.may_forward(service.group_id, now)).then_some(index)
     }
 
     /// Removes a flow without notifying other nodes.
-    fn remove_adopted_flow(&mut self, id: FlowId) {
+    fn remove_flow_without_notifying_peers(&mut self, id: FlowId) {
         let flow = self.flows.flow_table.remove(id);
         self.flows.unregister_flow(&flow);
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::config::{EngineConfig, MAX_FLOWS};
 use super::counters::{EngineCounters, Event};
-use super::flow_cache::{FlowCache, last_seen_in_cache};
+use super::flow_cache::{FlowCache, last_forwarded_by_ebpf_at};
 use super::flow_update::{FlowOutbox, FlowRecord, FlowUpdate};
 use super::half_open::{EvictedHalfOpenCounts, is_half_open, uses_ebpf_snat_port_range};
 use super::persistence::PersistenceTable;
@@ -40,7 +40,7 @@ pub(crate) struct FlowTracker {
     /// Rate limit on new flows.
     pub(crate) new_flow_limiter: TokenBucket,
     /// Rate limit on synchronising flows before they are confirmed.
-    unconfirmed_sync_limiter: TokenBucket,
+    unconfirmed_flow_sync_limiter: TokenBucket,
     /// The number of half-open flows (no backend response yet) in the shared SNAT port range. Both
     /// the engine and the eBPF program allocate from that range. An evicted flow stays in this
     /// count until it would have timed out (see `evicted_half_open_counts`).
@@ -57,7 +57,7 @@ impl FlowTracker {
             ebpf_flow_cache: None,
             outbox: None,
             new_flow_limiter: TokenBucket::new(config.new_flows_per_second),
-            unconfirmed_sync_limiter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
+            unconfirmed_flow_sync_limiter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
             half_open_count: 0,
             evicted_half_open_counts: EvictedHalfOpenCounts::default(),
         }
@@ -95,8 +95,8 @@ impl FlowTracker {
 
     /// Marks a flow as closed before TCP resets are sent to its client and backend. From then on,
     /// user space handles all packets of the flow.
-    pub(super) fn begin_reset(&mut self, id: FlowId, now: BootTime) {
-        let state_change = self.flow_table.begin_reset(id, now);
+    pub(super) fn mark_flow_as_resetting(&mut self, id: FlowId, now: BootTime) {
+        let state_change = self.flow_table.mark_flow_as_resetting(id, now);
         if let Some(cache) = &mut self.ebpf_flow_cache {
             cache.update_flow(self.flow_table.get(id));
         }
@@ -119,7 +119,7 @@ impl FlowTracker {
     #[inline]
     pub(super) fn record_state_change(&mut self, id: FlowId, state_change: &StateChange) {
         let flow = self.flow_table.get(id);
-        let (before, after) = state_change.before_and_after();
+        let (before, after) = state_change.states_before_and_after();
         self.service_and_backend_states.update_closed_flow_count(flow.backend_state_index, before, after);
         if state_change.is_first_response() && uses_ebpf_snat_port_range(flow) {
             self.half_open_count = self.half_open_count.saturating_sub(1);
@@ -249,7 +249,7 @@ impl FlowTracker {
                     }
                     return Some(now);
                 }
-                cache.as_ref().and_then(|cache| last_seen_in_cache(&**cache, flow))
+                cache.as_ref().and_then(|cache| last_forwarded_by_ebpf_at(&**cache, flow))
             };
             let leaves = |flow: &Flow| {
                 flow.received_in_sync_round() == 0 && states.must_leave_draining_backend(flow, now)
@@ -271,7 +271,7 @@ impl FlowTracker {
                 ExpiryOutcome::PresumedClosed(id, state_change) => {
                     self.update_cache(id, &state_change);
                     self.update_persistence(id, &state_change);
-                    let (before, after) = state_change.before_and_after();
+                    let (before, after) = state_change.states_before_and_after();
                     self.service_and_backend_states.update_closed_flow_count(
                         self.flow_table.get(id).backend_state_index,
                         before,
@@ -293,7 +293,7 @@ impl FlowTracker {
         for _ in self.flow_table.available_capacity()..wanted {
             let cache = &self.ebpf_flow_cache;
             let idlest = self.flow_table.find_longest_idle(now, |flow| {
-                cache.as_ref().and_then(|cache| last_seen_in_cache(&**cache, flow))
+                cache.as_ref().and_then(|cache| last_forwarded_by_ebpf_at(&**cache, flow))
             });
             let Some(id) = idlest else { return };
             self.remove_flow(id);
@@ -331,7 +331,8 @@ impl FlowTracker {
         let flow = self.flow_table.get(id);
         let is_exception = self.service_and_backend_states.service(flow.service()).may_deviate_from_maglev;
         if !flow.is_synced()
-            && (flow.is_confirmed_by_traffic() || is_exception && self.unconfirmed_sync_limiter.try_take(now))
+            && (flow.is_confirmed_by_traffic()
+                || is_exception && self.unconfirmed_flow_sync_limiter.try_take(now))
         {
             sync_tracked_flow(outbox.as_mut(), &self.service_and_backend_states, &self.persistence, flow);
             self.flow_table.set_synced(id, true);

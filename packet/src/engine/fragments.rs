@@ -18,7 +18,7 @@ use super::rewrite::Endpoint;
 use crate::flow::Direction;
 use crate::plan::Encapsulation;
 use crate::time::BootTime;
-use crate::wire::{Fragment, IpInfo};
+use crate::wire::{Fragment, ParsedIpHeaders};
 
 /// Number of hash buckets in the fragment cache. The cache takes 400 kB and remembers the route of
 /// 1024 × 4 fragmented packets for 3 s each. That is more fragmented traffic than load-balanced
@@ -117,7 +117,7 @@ impl FragmentCache {
     #[inline]
     pub(crate) fn cache_first_fragment(
         &mut self,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         now: BootTime,
         route: impl FnOnce() -> FragmentRoute,
     ) {
@@ -131,7 +131,7 @@ impl FragmentCache {
     }
 
     /// Returns the cached route for a non-first fragment.
-    pub(crate) fn cached_route(&mut self, ip: &IpInfo, now: BootTime) -> Option<FragmentRoute> {
+    pub(crate) fn cached_route(&mut self, ip: &ParsedIpHeaders, now: BootTime) -> Option<FragmentRoute> {
         let id = ip.fragment.id().unwrap_or(0);
         self.find(&FragmentKey { src: ip.src, dst: ip.dst, ip_identification: id, proto: ip.proto }, now)
     }
@@ -139,7 +139,7 @@ impl FragmentCache {
     /// Assigns a new IP identification to the first fragment of an IPv4 packet, if NAT rewrites its
     /// source. `src` is the new source, if any.
     #[inline]
-    pub(crate) fn assign_ip_id(&mut self, ip: &IpInfo, src: Option<Endpoint>) -> Option<u16> {
+    pub(crate) fn assign_ip_id(&mut self, ip: &ParsedIpHeaders, src: Option<Endpoint>) -> Option<u16> {
         if src.is_none() || ip.is_v6() || !matches!(ip.fragment, Fragment::First { .. }) {
             return None;
         }

@@ -71,14 +71,14 @@ pub enum LeasePermission {
 /// The lease that this node must hold to send a frame. The data path checks it again just before
 /// sending, because frames wait in batches and for neighbour resolution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseCondition {
+pub struct LeaseRequiredToSend {
     /// VIP group whose lease is checked.
     pub vip_group_id: u32,
     /// The permission that the lease must grant.
     pub permission: LeasePermission,
 }
 
-impl LeaseCondition {
+impl LeaseRequiredToSend {
     /// Returns whether the lease still permits sending the frame at `now`.
     pub fn is_satisfied(&self, leases: &LeaseTable, now: BootTime) -> bool {
         let lease = leases.get(self.vip_group_id);
@@ -99,7 +99,7 @@ pub enum Verdict {
         /// Egress port.
         port: Port,
         /// The lease that must still be valid when the frame is sent.
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
     },
     /// Discard the frame and send [`super::api::Engine::reply_frame`] on `port`. The reply is a
     /// complete frame without offload metadata, and is valid until the next call of
@@ -108,7 +108,7 @@ pub enum Verdict {
         /// Egress port.
         port: Port,
         /// The lease that must still be valid when the frame is sent.
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
     },
     /// Like `Forward`, but the destination MAC address is not resolved yet and bytes 0..6 are zero.
     /// The data path puts the frame in a bounded queue, resolves `next_hop`, fills in the address
@@ -120,7 +120,7 @@ pub enum Verdict {
         /// Next hop whose MAC address must be resolved.
         next_hop: IpAddr,
         /// The lease that must still be valid when the frame is sent.
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
     },
     /// Send the frames in [`super::api::Engine::encapsulated_frames`] on `port`. They carry the
     /// packet in a tunnel to a backend on another network. They are complete frames without offload
@@ -132,7 +132,7 @@ pub enum Verdict {
         /// Next hop whose MAC address must be resolved first, if any.
         next_hop: Option<IpAddr>,
         /// The lease that must still be valid when the frame is sent.
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
     },
     /// The frame is not for the load balancer. The kernel has its own copy.
     NotOurs,

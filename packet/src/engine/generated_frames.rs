@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::context::FrameContext;
 use super::encapsulation::{EncapsulationBuffer, OuterHeaders};
-use super::frame::{FrameMut, LeaseCondition, LeasePermission};
+use super::frame::{FrameMut, LeasePermission, LeaseRequiredToSend};
 use super::ports::InterfaceConfigTable;
 use crate::plan::{Encapsulation, Mode};
 use crate::port::Port;
@@ -28,7 +28,7 @@ pub struct GeneratedFrame {
     /// The next hop, if its MAC address must be resolved first.
     pub unresolved_next_hop: Option<IpAddr>,
     /// The lease that must still be valid when the frame is sent.
-    pub lease_condition: LeaseCondition,
+    pub lease_condition: LeaseRequiredToSend,
 }
 
 /// The addresses and the route for sending generated TCP segments to one end of a connection.
@@ -129,7 +129,7 @@ impl GeneratedFrames {
         ports: &InterfaceConfigTable,
         to: IpAddr,
         packet: &[u8],
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
     ) -> Option<()> {
         if self.frames.len() >= MAX_GENERATED_FRAMES {
             return None;
@@ -187,7 +187,7 @@ fn build_frame(
         bytes,
         egress_port: egress.port,
         unresolved_next_hop: egress.mac.is_none().then_some(egress.next_hop),
-        lease_condition: LeaseCondition {
+        lease_condition: LeaseRequiredToSend {
             vip_group_id: path.vip_group_id,
             permission: LeasePermission::Forward,
         },

@@ -17,18 +17,18 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::context::{FrameContext, NotForwarded};
 use super::flow_tracker::FlowTracker;
-use super::frame::LeaseCondition;
+use super::frame::LeaseRequiredToSend;
 use super::ports::InterfaceConfigTable;
 use super::rewrite::{self, NatRewriteEndpoints};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, FlowKey};
 use crate::plan::{Encapsulation, Mode, Protocol};
-use crate::wire::{IpInfo, QuotedPacket, bytes, icmp, proto};
+use crate::wire::{ParsedIpHeaders, QuotedPacket, bytes, icmp, proto};
 
 /// Describes where an ICMP error is forwarded and how it is rewritten.
 pub(super) struct IcmpErrorRoute {
-    pub(super) lease_condition: LeaseCondition,
+    pub(super) lease_condition: LeaseRequiredToSend,
     pub(super) route_destination: IpAddr,
     pub(super) decrements_ttl: bool,
     /// Tunnel encapsulation, if any.
@@ -40,7 +40,7 @@ pub(super) struct IcmpErrorRoute {
 
 impl IcmpErrorRoute {
     /// Rewrites the error's outer and quoted headers for its new receiver.
-    pub(super) fn rewrite_error_headers(&self, data: &mut [u8], ip: &IpInfo, quoted: &QuotedPacket) {
+    pub(super) fn rewrite_error_headers(&self, data: &mut [u8], ip: &ParsedIpHeaders, quoted: &QuotedPacket) {
         rewrite_quoted_packet(data, quoted, self.quoted_endpoints);
         rewrite::rewrite_ip_header_addresses(data, ip.l3_offset, ip.is_v6(), self.new_src, self.new_dst);
         rewrite::decrement_ttl(data, ip);
@@ -55,7 +55,7 @@ pub(super) fn find_icmp_error_route(
     cx: &FrameContext<'_>,
     ports: &InterfaceConfigTable,
     flows: &FlowTracker,
-    ip: &IpInfo,
+    ip: &ParsedIpHeaders,
     quoted: &QuotedPacket,
 ) -> Result<IcmpErrorRoute, NotForwarded> {
     let t = cx.forwarding_tables;
@@ -209,7 +209,7 @@ fn rewrite_quoted_packet(data: &mut [u8], quoted: &QuotedPacket, ends: NatRewrit
     }
 }
 
-pub(super) fn checksum_ok(data: &[u8], ip: &IpInfo) -> bool {
+pub(super) fn checksum_ok(data: &[u8], ip: &ParsedIpHeaders) -> bool {
     let message = bytes::clamped_slice(data, ip.l4_offset, ip.end_offset);
     message.len() >= icmp::HEADER_LEN && icmp::compute_checksum(message, ip.src, ip.dst) == 0
 }

@@ -4,10 +4,10 @@
 //! A data path calls the engine from one thread at a time, in this order:
 //!
 //! 1. Call [`Engine::new`], and [`Engine::set_port_config`] whenever an interface changes.
-//! 2. Call [`Engine::install_plan`] for each new forwarding plan, or [`compile_plan`] on another
+//! 2. Call [`Engine::install_plan`] for each new forwarding plan, or [`compile_forwarding_tables`] on another
 //!    thread followed by [`Engine::swap_forwarding_tables`].
 //! 3. Call [`Engine::process_frame`] for each frame and act on the [`Verdict`]. Check
-//!    [`LeaseCondition::is_satisfied`] again just before sending.
+//!    [`LeaseRequiredToSend::is_satisfied`] again just before sending.
 //! 4. Call [`Engine::poll_conflict`] after each batch, and announce each conflicting address again.
 //! 5. Call [`Engine::tick`] when [`Engine::next_deadline`] is reached, and
 //!    [`Engine::close_dead_connections`] when [`Engine::next_teardown_deadline`] is reached.
@@ -53,14 +53,14 @@ mod wire_size;
 mod tests;
 
 pub use self::address::{AddressConflict, MAX_QUEUED_CONFLICTS, OwnedAddress};
-pub use self::api::{Engine, compile_plan};
+pub use self::api::{Engine, compile_forwarding_tables};
 pub use self::config::{DEFAULT_MAX_FLOWS, DEFAULT_NEW_FLOWS_PER_SECOND, EngineConfig, MAX_FLOWS};
 pub use self::counters::Event;
 pub use self::flow_cache::{FlowCache, SnatReservation};
 pub use self::flow_estimator::{FlowCountHyperLogLog, HYPERLOGLOG_REGISTER_COUNT};
 pub use self::flow_sync::MAX_FLOW_SLOTS_PER_SCAN;
 pub use self::flow_update::{FlowImportCounts, FlowOutbox, FlowRecord, FlowSnatBinding, FlowUpdate};
-pub use self::frame::{FrameMut, Gso, LeaseCondition, LeasePermission, OffloadMetadata, Verdict};
+pub use self::frame::{FrameMut, Gso, LeasePermission, LeaseRequiredToSend, OffloadMetadata, Verdict};
 pub use self::generated_frames::GeneratedFrame;
 pub use self::offloaded::FlowEvent;
 pub use self::snat_port::{FIRST_UPPER_SNAT_PORT, SNAT_PORT_MAX, SNAT_PORT_MIN};

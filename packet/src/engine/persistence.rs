@@ -35,33 +35,33 @@ const SYNC_RECORD_IS_CONFIRMED_BIT: u8 = 0x01;
 
 /// Identifies a client, or a network of clients, of one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct ClientKey {
+struct ClientPersistenceKey {
     /// Service ID.
     service: u32,
     prefix_len: NonZeroU8,
     network: IpAddr,
 }
 
-impl ClientKey {
-    fn new(service: u32, prefix_len: NonZeroU8, client: IpAddr) -> ClientKey {
+impl ClientPersistenceKey {
+    fn new(service: u32, prefix_len: NonZeroU8, client: IpAddr) -> ClientPersistenceKey {
         let host_bits = |width: u32| width.saturating_sub(prefix_len.get().into());
         let network = match client.to_canonical() {
             IpAddr::V4(a) => IpAddr::V4(Ipv4Addr::from_bits(a.to_bits() & (u32::MAX << host_bits(32)))),
             IpAddr::V6(a) => IpAddr::V6(Ipv6Addr::from_bits(a.to_bits() & (u128::MAX << host_bits(128)))),
         };
-        ClientKey { service, prefix_len, network }
+        ClientPersistenceKey { service, prefix_len, network }
     }
 
     /// Returns the key of the persistence entry that a flow keeps alive.
-    fn for_flow(states: &ServiceAndBackendStates, flow: &Flow) -> Option<ClientKey> {
+    fn for_flow(states: &ServiceAndBackendStates, flow: &Flow) -> Option<ClientPersistenceKey> {
         let prefix_len = flow.persistence_prefix_len()?;
-        Some(ClientKey::new(states.service_id(flow.service()), prefix_len, flow.key().client.ip()))
+        Some(ClientPersistenceKey::new(states.service_id(flow.service()), prefix_len, flow.key().client.ip()))
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct ClientPersistenceEntry {
-    key: ClientKey,
+    key: ClientPersistenceKey,
     /// Backend ID.
     backend: u32,
     /// Number of open flows that keep this persistence entry alive. Only an entry without flows can
@@ -107,7 +107,7 @@ pub(super) struct PersistenceTable {
     free_entry_indexes: Vec<u32>,
     /// The slot of each client's persistence entry. This is a B-tree because rehashing a hash map
     /// would stall the packet thread.
-    entry_index_by_client: BTreeMap<ClientKey, u32>,
+    entry_index_by_client: BTreeMap<ClientPersistenceKey, u32>,
     /// The slots of the persistence entries without open flows, ordered by expiry time. The first
     /// set holds unconfirmed entries, and the second confirmed ones.
     idle_entries_by_expiry: [BTreeSet<(BootTime, u32)>; 2],
@@ -163,7 +163,7 @@ impl PersistenceTable {
         states: &ServiceAndBackendStates,
         flow: &Flow,
     ) -> Option<FlowRecord> {
-        let entry = self.get(&ClientKey::for_flow(states, flow)?)?;
+        let entry = self.get(&ClientPersistenceKey::for_flow(states, flow)?)?;
         (entry.backend != states.backend_id(flow.backend_state_index)).then(|| entry.to_sync_record())
     }
 
@@ -179,7 +179,7 @@ impl PersistenceTable {
         if record.key.client.port() != u16::from(settings.prefix_len.get()) {
             return false;
         }
-        let key = ClientKey::new(service.id, settings.prefix_len, record.key.client.ip());
+        let key = ClientPersistenceKey::new(service.id, settings.prefix_len, record.key.client.ip());
         let confirmed = record.encoded_flow_state & SYNC_RECORD_IS_CONFIRMED_BIT != 0;
         let is_stored = self.add_flow(key, record.backend, reassign, confirmed);
         if is_stored {
@@ -210,13 +210,13 @@ impl PersistenceTable {
             .min()
     }
 
-    fn get(&self, key: &ClientKey) -> Option<&ClientPersistenceEntry> {
+    fn get(&self, key: &ClientPersistenceKey) -> Option<&ClientPersistenceEntry> {
         self.client_entries[*self.entry_index_by_client.get(key)? as usize].as_ref()
     }
 
     /// Adds a flow to the client's persistence entry, and creates the entry if necessary. Returns
     /// `false` if the table has no room for a new entry.
-    fn add_flow(&mut self, key: ClientKey, backend: u32, reassign: bool, confirmed: bool) -> bool {
+    fn add_flow(&mut self, key: ClientPersistenceKey, backend: u32, reassign: bool, confirmed: bool) -> bool {
         if let Some(&slot) = self.entry_index_by_client.get(&key)
             && let Some(entry) = &mut self.client_entries[slot as usize]
         {
@@ -270,7 +270,7 @@ impl PersistenceTable {
 
     /// Marks a persistence entry with open flows as confirmed, if there is capacity for another
     /// confirmed entry.
-    fn confirm_entry(&mut self, key: &ClientKey) {
+    fn confirm_entry(&mut self, key: &ClientPersistenceKey) {
         let Some(&slot) = self.entry_index_by_client.get(key) else { return };
         if self.client_entries[slot as usize].is_some_and(|entry| !entry.has_confirmed_flow)
             && self.reserve_entry(true)
@@ -283,7 +283,7 @@ impl PersistenceTable {
 
     /// Removes a flow from the client's persistence entry. If it was the last flow, the entry's
     /// timeout starts.
-    fn remove_flow(&mut self, key: &ClientKey, timeout: Duration) {
+    fn remove_flow(&mut self, key: &ClientPersistenceKey, timeout: Duration) {
         let Some(&slot) = self.entry_index_by_client.get(key) else { return };
         let Some(entry) = &mut self.client_entries[slot as usize] else { return };
         entry.flow_count = entry.flow_count.saturating_sub(1);
@@ -310,14 +310,14 @@ impl PersistenceTable {
 /// Returns the index of the backend that source IP persistence selects for a new flow of `client`.
 /// Returns `None` if the client has no entry, or if the backend can no longer serve the client.
 /// `index` is the service's index in the forwarding tables.
-pub(super) fn persistent_backend(
+pub(super) fn backend_for_sticky_client(
     flows: &FlowTracker,
     (service, index): (&Service, u16),
     client: IpAddr,
     now: BootTime,
 ) -> Option<u16> {
     let settings = service.persistence.as_ref()?;
-    let key = ClientKey::new(service.id, settings.prefix_len, client);
+    let key = ClientPersistenceKey::new(service.id, settings.prefix_len, client);
     let entry = flows.persistence.get(&key).filter(|entry| entry.is_valid(now))?;
     let (place, backend) = (0..).zip(&service.backends).find(|(_, b)| b.id == entry.backend && b.alive)?;
     if backend.weight > 0 {
@@ -346,7 +346,7 @@ impl FlowTracker {
         else {
             return;
         };
-        let key = ClientKey::new(
+        let key = ClientPersistenceKey::new(
             self.service_and_backend_states.service_id(flow.service()),
             prefix_len,
             flow.key().client.ip(),
@@ -366,7 +366,7 @@ impl FlowTracker {
             self.release_persistence_entry(&flow);
             self.flow_table.set_persistence_prefix(id, None);
         } else if change.became_confirmed() {
-            match ClientKey::for_flow(&self.service_and_backend_states, self.flow_table.get(id)) {
+            match ClientPersistenceKey::for_flow(&self.service_and_backend_states, self.flow_table.get(id)) {
                 Some(key) => self.persistence.confirm_entry(&key),
                 // The flow may have no persistence entry yet because a flood used up the capacity
                 // for unconfirmed entries.
@@ -377,7 +377,7 @@ impl FlowTracker {
 
     /// Releases the persistence entry that a closed or removed flow kept alive, if any.
     pub(super) fn release_persistence_entry(&mut self, flow: &Flow) {
-        if let Some(key) = ClientKey::for_flow(&self.service_and_backend_states, flow) {
+        if let Some(key) = ClientPersistenceKey::for_flow(&self.service_and_backend_states, flow) {
             let settings = self.service_and_backend_states.service(flow.service()).persistence;
             self.persistence.remove_flow(&key, settings.map_or(Duration::ZERO, |(_, timeout)| timeout));
         }

@@ -24,17 +24,17 @@ use super::counters::{EngineCounters, Event};
 use super::encapsulation::{EncapsulationBuffer, OuterHeaders};
 use super::flow_tracker::FlowTracker;
 use super::fragments::{FragmentCache, FragmentRoute};
-use super::frame::{FrameMut, LeaseCondition, Verdict};
+use super::frame::{FrameMut, LeaseRequiredToSend, Verdict};
 use super::half_open::syn_sent_timeout;
 use super::icmp;
-use super::persistence::persistent_backend;
+use super::persistence::backend_for_sticky_client;
 use super::ports::{Egress, InterfaceConfigTable};
 use super::replies::ReplyBuilder;
 use super::rewrite::{self, Endpoint, NatRewriteEndpoints};
 use super::select::{BackendSelection, BackendSelector, FlowTracking, SelectionError};
 use super::snat::SnatAllocator;
 use super::snat_port::is_in_ebpf_snat_range;
-use super::teardown::{ConnectionCloser, ConnectionEnd};
+use super::teardown::{ClientOrBackend, ConnectionCloser};
 use super::tunnel_mtu::TunnelPathMtuTable;
 use super::wire_size::{WireSize, validate_offload_metadata};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
@@ -44,7 +44,7 @@ use crate::netlink::is_proxy_address;
 use crate::plan::{Encapsulation, Mode, Protocol};
 use crate::tables::Service;
 use crate::wire::{
-    self, DissectedFrame, IpInfo, Malformed, NetworkLayer, QuotedPacket, Transport, bytes, ethernet,
+    self, DissectedFrame, Malformed, NetworkLayer, ParsedIpHeaders, QuotedPacket, Transport, bytes, ethernet,
 };
 
 /// The engine's mutable state. It is separate from the forwarding tables so that both can be
@@ -203,7 +203,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         protocol: Protocol,
         (src_port, dst_port): (u16, u16),
         segment: SegmentKind,
@@ -277,7 +277,7 @@ impl Pipeline {
         &mut self,
         frame: &mut FrameMut<'_>,
         egress: Egress,
-        required_lease: LeaseCondition,
+        required_lease: LeaseRequiredToSend,
     ) -> Verdict {
         let own = self.ports.get(egress.port).map_or([0; 6], |p| p.mac);
         bytes::put_array(frame.bytes, 0, egress.mac.unwrap_or([0; 6]));
@@ -298,10 +298,10 @@ impl Pipeline {
     fn send_to_address(
         &mut self,
         frame: &mut FrameMut<'_>,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         (encapsulation, to): (Option<Encapsulation>, IpAddr),
         egress: Egress,
-        required_lease: LeaseCondition,
+        required_lease: LeaseRequiredToSend,
     ) -> Result<Verdict, Reason> {
         let Some(encapsulation) = encapsulation else {
             return Ok(self.send_frame(frame, egress, required_lease));
@@ -340,7 +340,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         index: u16,
         (client_port, port): (u16, u16),
         segment: SegmentKind,
@@ -370,12 +370,12 @@ impl Pipeline {
             Err(SelectionError::Drop(reason)) => return Err(reason.into()),
             Err(SelectionError::Reset(backend)) => {
                 if let Some(backend) = backend {
-                    self.reset_untracked_backend(cx, frame, ip, service, backend);
+                    self.reset_untracked_backend_connection(cx, frame, ip, service, backend);
                 }
                 return Err(NotForwarded::Reset(required_lease));
             }
             Err(SelectionError::Teardown(id)) => {
-                return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Client);
+                return self.handle_teardown_segment(cx, frame, d, ip, id, ClientOrBackend::Client);
             }
             Err(SelectionError::Reject) => {
                 return Err(NotForwarded::Reject(required_lease, Reason::NoBackend));
@@ -531,7 +531,8 @@ impl Pipeline {
             self.flows.unregister_evicted_flow(evicted, &mut self.counters, now);
         }
         if service.persistence.is_some() {
-            let reassign = persistent_backend(&self.flows, (service, index), key.client.ip(), now).is_none();
+            let reassign =
+                backend_for_sticky_client(&self.flows, (service, index), key.client.ip(), now).is_none();
             self.flows.attach_flow_to_persistence_entry(inserted.flow_id, reassign);
         }
         self.flows.register_and_sync_flow(inserted.flow_id, now);
@@ -548,7 +549,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         protocol: Protocol,
         segment: SegmentKind,
     ) -> Result<Verdict, NotForwarded> {
@@ -573,7 +574,7 @@ impl Pipeline {
             .forwarding_table_index
             .ok_or(Reason::NoService)?;
         if flow.is_resetting() {
-            return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Backend);
+            return self.handle_teardown_segment(cx, frame, d, ip, id, ClientOrBackend::Backend);
         }
         let service = &cx.forwarding_tables.services()[usize::from(index)];
         let ends = NatRewriteEndpoints {
@@ -593,7 +594,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         index: u16,
         backend: u16,
         segment: SegmentKind,
@@ -614,7 +615,7 @@ impl Pipeline {
         if let Some(id) = tracked.take_if(|id| self.flows.flow_table.get(*id).is_resetting())
             && self.flows.flow_table.get(id).backend_state_index == number
         {
-            return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Backend);
+            return self.handle_teardown_segment(cx, frame, d, ip, id, ClientOrBackend::Backend);
         }
         let verdict = self.forward_response(
             cx,
@@ -641,7 +642,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         service: &Service,
         number: u32,
         (client, router): (IpAddr, IpAddr),
@@ -696,7 +697,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
     ) -> Result<Verdict, NotForwarded> {
         let Some(route) = self.fragment_cache.cached_route(ip, cx.now) else {
             let ours = cx.forwarding_tables.address_roles(ip.dst).is_some()
@@ -788,7 +789,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         kind: u8,
     ) -> Result<Verdict, NotForwarded> {
         let owned = cx.forwarding_tables.address_roles(ip.dst);
@@ -834,8 +835,8 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
-        required_lease: LeaseCondition,
+        ip: &ParsedIpHeaders,
+        required_lease: LeaseRequiredToSend,
     ) -> Result<Verdict, NotForwarded> {
         validate_offload_metadata(frame, ip)?;
         let src_is_unicast = match ip.src {
@@ -868,7 +869,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         quoted: &QuotedPacket,
     ) -> Result<Verdict, NotForwarded> {
         let delivery = icmp::find_icmp_error_route(cx, &self.ports, &self.flows, ip, quoted)?;
@@ -911,7 +912,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &FrameMut<'_>,
         d: &DissectedFrame,
-        required_lease: LeaseCondition,
+        required_lease: LeaseRequiredToSend,
     ) -> Result<Verdict, NotForwarded> {
         let NetworkLayer::Ip(ip) = &d.network_layer else { return Err(NotForwarded::NotOurs) };
         self.reply_builder.build_rate_limited_reset(cx, frame, d, ip)?;
@@ -926,7 +927,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &FrameMut<'_>,
         d: &DissectedFrame,
-        required_lease: LeaseCondition,
+        required_lease: LeaseRequiredToSend,
         reason: Reason,
     ) -> Verdict {
         match &d.network_layer {
@@ -951,7 +952,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &FrameMut<'_>,
         d: &DissectedFrame,
-        required_lease: LeaseCondition,
+        required_lease: LeaseRequiredToSend,
         from: IpAddr,
         error: IcmpError,
     ) -> Verdict {
@@ -971,7 +972,7 @@ impl Pipeline {
 
 /// Passes an ICMP message or IP fragment to the kernel instead of dropping it. This applies only to
 /// VIPs that are assigned to this host. Such a packet is not counted as dropped.
-fn pass_to_kernel_if_local(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
+fn pass_to_kernel_if_local(cx: &FrameContext<'_>, ip: &ParsedIpHeaders, stop: NotForwarded) -> NotForwarded {
     match stop {
         NotForwarded::Drop(_) if cx.forwarding_tables.is_local_address(ip.dst) => NotForwarded::NotOurs,
         stop => stop,
@@ -979,7 +980,7 @@ fn pass_to_kernel_if_local(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarde
 }
 
 /// Addresses a packet back to its sender by swapping its IP and MAC addresses, and resets its TTL.
-fn swap_source_and_destination(data: &mut [u8], d: &DissectedFrame, ip: &IpInfo) {
+fn swap_source_and_destination(data: &mut [u8], d: &DissectedFrame, ip: &ParsedIpHeaders) {
     // Swapping the addresses does not change any checksum.
     let _ = rewrite::rewrite_ip_header_addresses(data, ip.l3_offset, ip.is_v6(), Some(ip.dst), Some(ip.src));
     rewrite::set_ttl(data, ip, wire::ip::DEFAULT_TTL);

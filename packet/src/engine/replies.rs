@@ -12,7 +12,9 @@ use super::token_bucket::TokenBucket;
 use crate::drops::Reason;
 use crate::wire::ethernet::Mac;
 use crate::wire::icmp::IcmpErrorKind;
-use crate::wire::{DissectedFrame, Fragment, IpInfo, NetworkLayer, Transport, bytes, ip, proto, tcp};
+use crate::wire::{
+    DissectedFrame, Fragment, NetworkLayer, ParsedIpHeaders, Transport, bytes, ip, proto, tcp,
+};
 
 /// Maximum number of resets and ICMP errors per second. RFC 1812 §4.3.2.8 and RFC 4443 §2.4 (f)
 /// require a limit but give no number. This one is far above what the clients of a working service
@@ -44,7 +46,13 @@ impl ReplyBuilder {
 
     /// Starts a response with an Ethernet header from `own` to `dst`, copying the VLAN tags and
     /// EtherType from `frame`. Returns the buffer to append the payload to.
-    pub(crate) fn begin_frame(&mut self, frame: &[u8], l3: usize, dst: Mac, own: Mac) -> &mut Vec<u8> {
+    pub(crate) fn write_reply_ethernet_header(
+        &mut self,
+        frame: &[u8],
+        l3: usize,
+        dst: Mac,
+        own: Mac,
+    ) -> &mut Vec<u8> {
         self.frame.clear();
         self.frame.extend_from_slice(&dst);
         self.frame.extend_from_slice(&own);
@@ -58,7 +66,7 @@ impl ReplyBuilder {
         cx: &FrameContext<'_>,
         frame: &FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
     ) -> Result<(), NotForwarded> {
         let Some(reset) =
             tcp::SegmentFields::rst_reply_to(bytes::clamped_slice(frame.bytes, ip.l4_offset, ip.end_offset))
@@ -77,12 +85,12 @@ impl ReplyBuilder {
         &mut self,
         frame: &FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         reset: &tcp::SegmentFields,
     ) {
         let mut segment = [0; tcp::MIN_HEADER_LEN];
         reset.emit(&mut segment, ip.dst, ip.src);
-        let reply = self.begin_frame(frame.bytes, ip.l3_offset, d.src, d.dst);
+        let reply = self.write_reply_ethernet_header(frame.bytes, ip.l3_offset, d.src, d.dst);
         ip::Header::new(ip.dst, ip.src, proto::TCP).append_to_buffer(segment.len(), reply);
         reply.extend_from_slice(&segment);
     }
@@ -107,7 +115,7 @@ impl ReplyBuilder {
             IcmpError::TooBig { mtu } => IcmpErrorKind::PacketTooBig { mtu },
             IcmpError::PortUnreachable(_) => IcmpErrorKind::PortUnreachable,
         };
-        let reply = self.begin_frame(frame.bytes, ip.l3_offset, d.src, d.dst);
+        let reply = self.write_reply_ethernet_header(frame.bytes, ip.l3_offset, d.src, d.dst);
         kind.append_packet(
             from,
             ip.src,
@@ -120,7 +128,7 @@ impl ReplyBuilder {
 
 /// Returns whether a packet may trigger an ICMP error. The packet must be TCP or UDP and must have
 /// a unicast source. Non-first fragments never trigger an error.
-fn may_trigger_icmp_error(ip: &IpInfo) -> bool {
+fn may_trigger_icmp_error(ip: &ParsedIpHeaders) -> bool {
     let one = match ip.src {
         IpAddr::V4(a) => !(a.is_multicast() || a.is_broadcast() || a.is_unspecified() || a.is_loopback()),
         IpAddr::V6(a) => !(a.is_multicast() || a.is_unspecified() || a.is_loopback()),

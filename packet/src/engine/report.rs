@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::flow_tracker::FlowTracker;
-use super::persistence::persistent_backend;
+use super::persistence::backend_for_sticky_client;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::plan::{DeadBackendPolicy, Mode, Protocol, Scheduler};
 use crate::tables::{ForwardingTables, Service};
@@ -34,7 +34,7 @@ pub(crate) fn list_flows(
         let seen_by_ebpf = flows
             .ebpf_flow_cache
             .as_ref()
-            .and_then(|cache| super::flow_cache::last_seen_in_cache(&**cache, flow));
+            .and_then(|cache| super::flow_cache::last_forwarded_by_ebpf_at(&**cache, flow));
         let last_seen = flow.last_seen().max(seen_by_ebpf.unwrap_or_default());
         Some(FlowInfo {
             service: service.id,
@@ -71,7 +71,7 @@ pub(crate) fn trace_flow(
     let slot = service.backends_for_hash(hash);
     let slot_number = service.maglev_slot_index(hash);
     let hashed = service.scheduler.is_hash_based();
-    let persistent = persistent_backend(flows, (service, index as u16), client.ip(), now);
+    let persistent = backend_for_sticky_client(flows, (service, index as u16), client.ip(), now);
     let new = persistent.or(if hashed { alive(slot.current_backend) } else { None });
     let key = FlowKey {
         service: flows.service_and_backend_states.service_state_index(index as u16),

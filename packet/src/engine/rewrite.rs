@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
-use crate::wire::{Fragment, IpInfo, bytes, ipv4, proto};
+use crate::wire::{Fragment, ParsedIpHeaders, bytes, ipv4, proto};
 
 use super::frame::OffloadMetadata;
 
@@ -76,13 +76,13 @@ pub(crate) fn rewrite_ip_header_addresses(
 
 /// Decrements the TTL or hop limit. The caller must have checked that it is above 1.
 #[inline]
-pub(crate) fn decrement_ttl(data: &mut [u8], ip: &IpInfo) {
+pub(crate) fn decrement_ttl(data: &mut [u8], ip: &ParsedIpHeaders) {
     set_ttl(data, ip, ip.ttl.saturating_sub(1));
 }
 
 /// Sets the TTL or hop limit and updates the IPv4 header checksum.
 #[inline]
-pub(crate) fn set_ttl(data: &mut [u8], ip: &IpInfo, ttl: u8) {
+pub(crate) fn set_ttl(data: &mut [u8], ip: &ParsedIpHeaders, ttl: u8) {
     if ip.is_v6() {
         bytes::put_u8(data, ip.l3_offset + 7, ttl);
         return;
@@ -97,7 +97,7 @@ pub(crate) fn set_ttl(data: &mut [u8], ip: &IpInfo, ttl: u8) {
 
 /// Sets the IPv4 identification and updates the header checksum. Does nothing if `id` is `None`.
 #[inline]
-pub(crate) fn set_ipv4_id(data: &mut [u8], ip: &IpInfo, id: Option<u16>) {
+pub(crate) fn set_ipv4_id(data: &mut [u8], ip: &ParsedIpHeaders, id: Option<u16>) {
     let Some(id) = id else { return };
     let delta = put_u16(data, ip.l3_offset + ipv4::ID_OFFSET, id);
     let at = ip.l3_offset + ipv4::CHECKSUM_OFFSET;
@@ -110,7 +110,7 @@ pub(crate) fn set_ipv4_id(data: &mut [u8], ip: &IpInfo, id: Option<u16>) {
 #[inline]
 pub(crate) fn rewrite_endpoints(
     data: &mut [u8],
-    ip: &IpInfo,
+    ip: &ParsedIpHeaders,
     offload: &OffloadMetadata,
     ends: NatRewriteEndpoints,
 ) {

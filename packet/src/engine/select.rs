@@ -3,7 +3,7 @@
 
 use super::client_rate::ClientConnectionRateLimiter;
 use super::flow_tracker::FlowTracker;
-use super::persistence::persistent_backend;
+use super::persistence::backend_for_sticky_client;
 use crate::drops::Reason;
 use crate::flow::{Direction, FlowId, FlowKey, SegmentKind, State};
 use crate::plan::{DeadBackendPolicy, Protocol, Scheduler};
@@ -63,7 +63,7 @@ impl From<Reason> for SelectionError {
 /// Selects backends and enforces per-client rate limits.
 #[derive(Debug, Default)]
 pub(crate) struct BackendSelector {
-    client_rates: ClientConnectionRateLimiter,
+    client_connection_rate_limiter: ClientConnectionRateLimiter,
 }
 
 impl BackendSelector {
@@ -127,10 +127,10 @@ impl BackendSelector {
         }
         if matches!(segment, SegmentKind::Syn | SegmentKind::Udp) {
             let rate = service.client_rate_limit;
-            if rate > 0 && !self.client_rates.try_admit(number, client, rate, now) {
+            if rate > 0 && !self.client_connection_rate_limiter.try_admit(number, client, rate, now) {
                 return Err(Reason::ClientRate.into());
             }
-            let persistent = persistent_backend(flows, (service, index), client, now);
+            let persistent = backend_for_sticky_client(flows, (service, index), client, now);
             return select_for_new_flow(flows, service, index, slot, hash, persistent);
         }
         // This is a mid-stream packet of an untracked connection. Assume that the connection
@@ -147,7 +147,7 @@ impl BackendSelector {
             };
             return Ok(build_backend_selection(flows, index, backend, flow_tracking, false, hash));
         }
-        let persistent = persistent_backend(flows, (service, index), client, now);
+        let persistent = backend_for_sticky_client(flows, (service, index), client, now);
         apply_dead_backend_policy(flows, service, index, backend, hash, persistent)
     }
 }
@@ -207,7 +207,7 @@ fn select_for_tracked_flow(
         (DeadBackendPolicy::Reset, _) => Some(Err(SelectionError::Reset(backend))),
         (DeadBackendPolicy::Rehash, SegmentKind::Udp) => None,
         (DeadBackendPolicy::Rehash | DeadBackendPolicy::Keep, _) => {
-            let persistent = persistent_backend(flows, (service, index), client, now);
+            let persistent = backend_for_sticky_client(flows, (service, index), client, now);
             Some(rehash_flow(flows, service, index, hash, persistent))
         }
     }

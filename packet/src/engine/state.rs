@@ -38,7 +38,7 @@ pub(crate) struct ServiceState {
     /// The prefix length and timeout of [`Service::persistence`] in the active forwarding tables.
     pub(crate) persistence: Option<(NonZeroU8, Duration)>,
     /// Copy of [`Service::tracks_udp_only_for_nat`] from the active forwarding tables.
-    is_udp_tracking_nat_only: bool,
+    is_udp_tracked_only_for_nat: bool,
 }
 
 /// Runtime state of one backend of a service.
@@ -229,7 +229,7 @@ impl ServiceAndBackendStates {
         let is_short_of_ports = || self.backend(flow.backend_state_index).is_short_of_snat_ports();
         match flow.state() {
             State::Udp => {
-                let is_brief = self.service(flow.service()).is_udp_tracking_nat_only;
+                let is_brief = self.service(flow.service()).is_udp_tracked_only_for_nat;
                 let answered = if is_brief { UDP_TIMEOUT_AFTER_RESPONSE.min(open) } else { open };
                 let shorten = |idle: Duration| {
                     if is_short_of_ports() { idle / PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR } else { idle }
@@ -317,7 +317,7 @@ impl ServiceAndBackendStates {
                 (Some(index as u16), service.may_deviate_from_maglev());
             state.is_active_active = service.all_active;
             state.persistence = service.persistence.as_ref().map(|p| (p.prefix_len, p.timeout));
-            state.is_udp_tracking_nat_only = service.tracks_udp_only_for_nat;
+            state.is_udp_tracked_only_for_nat = service.tracks_udp_only_for_nat;
             let numbers = match before.remove(&number) {
                 Some((before, numbers)) if have_same_backends(before, service) => numbers,
                 _ => {
@@ -366,7 +366,7 @@ impl ServiceAndBackendStates {
             may_deviate_from_maglev: false,
             is_active_active: false,
             persistence: None,
-            is_udp_tracking_nat_only: false,
+            is_udp_tracked_only_for_nat: false,
         };
         if let Some(number) = self.free_service_state_indexes.pop() {
             self.services[number as usize] = state;

@@ -29,7 +29,7 @@ use crate::plan::Mode;
 use crate::tables::{ForwardingTables, Service};
 use crate::time::BootTime;
 use crate::wire::tcp::{self, Flags};
-use crate::wire::{DissectedFrame, IpInfo, bytes};
+use crate::wire::{DissectedFrame, ParsedIpHeaders, bytes};
 
 /// Interval between two runs (steps) of [`Pipeline::close_dead_connections`].
 const TEARDOWN_STEP_INTERVAL: Duration = Duration::from_millis(5);
@@ -72,7 +72,7 @@ const TCP_PROBE_ACK_NUMBER: u32 = 1;
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConnectionEnd {
+pub(super) enum ClientOrBackend {
     Client,
     Backend,
 }
@@ -105,7 +105,7 @@ pub(super) struct ConnectionCloser {
     flow_table_scan_position: Option<usize>,
     next_dead_backend_check_at: BootTime,
     next_teardown_step_at: BootTime,
-    response_limiter: TokenBucket,
+    teardown_response_rate_limiter: TokenBucket,
     untracked_reset_limiter: TokenBucket,
 }
 
@@ -119,7 +119,7 @@ impl ConnectionCloser {
             flow_table_scan_position: None,
             next_dead_backend_check_at: BootTime(0),
             next_teardown_step_at: BootTime(0),
-            response_limiter: TokenBucket::new(TEARDOWN_RESPONSES_PER_SECOND),
+            teardown_response_rate_limiter: TokenBucket::new(TEARDOWN_RESPONSES_PER_SECOND),
             untracked_reset_limiter: TokenBucket::new(UNTRACKED_RESETS_PER_SECOND),
         }
     }
@@ -182,19 +182,19 @@ impl ConnectionCloser {
 }
 
 /// The paths to both ends of a tracked connection.
-struct ConnectionPaths<'a> {
+struct RoutesToClientAndBackend<'a> {
     service: &'a Service,
     client: GeneratedTcpSegmentRoute,
     backend: GeneratedTcpSegmentRoute,
 }
 
-impl<'a> ConnectionPaths<'a> {
+impl<'a> RoutesToClientAndBackend<'a> {
     /// Returns `None` if the flow's service has been removed.
     fn for_flow(
         flows: &FlowTracker,
         tables: &'a ForwardingTables,
         flow: &Flow,
-    ) -> Option<ConnectionPaths<'a>> {
+    ) -> Option<RoutesToClientAndBackend<'a>> {
         let key = flow.key();
         let service = &tables.services()
             [usize::from(flows.service_and_backend_states.active_service_index(key.service)?)];
@@ -203,7 +203,7 @@ impl<'a> ConnectionPaths<'a> {
         let port = service.destination_port(key.port);
         let src =
             flow.backend_key().map_or(key.client, |side| SocketAddr::new(side.snat_address, side.snat_port));
-        Some(ConnectionPaths {
+        Some(RoutesToClientAndBackend {
             service,
             client: GeneratedTcpSegmentRoute::to_client(service, key.client, port),
             backend: GeneratedTcpSegmentRoute::to_backend(service, src, port, (address, backend_port)),
@@ -213,7 +213,7 @@ impl<'a> ConnectionPaths<'a> {
 
 /// Returns the header of a TCP probe with the given flags. The sequence number changes with each
 /// attempt, because an endpoint may ignore a probe inside its receive window.
-fn build_probe_header(flags: Flags, attempt: u8) -> TcpSegmentHeader {
+fn build_tcp_probe_header(flags: Flags, attempt: u8) -> TcpSegmentHeader {
     TcpSegmentHeader { flags, seq: u32::from(attempt).wrapping_mul(0x9e37_79b9), ack: TCP_PROBE_ACK_NUMBER }
 }
 
@@ -276,7 +276,7 @@ impl Pipeline {
         {
             self.flows.remove_flow(other);
         }
-        self.flows.begin_reset(id, cx.now);
+        self.flows.mark_flow_as_resetting(id, cx.now);
         self.counters.count_event(Event::ConnectionReset);
         Teardown {
             started_at: cx.now,
@@ -306,7 +306,8 @@ impl Pipeline {
                     .service_and_backend_states
                     .is_backend_alive(cx.forwarding_tables, flow.backend_state_index)
         };
-        let paths = ConnectionPaths::for_flow(&self.flows, cx.forwarding_tables, flow).filter(|_| !is_done);
+        let paths =
+            RoutesToClientAndBackend::for_flow(&self.flows, cx.forwarding_tables, flow).filter(|_| !is_done);
         let Some(paths) = paths else { return self.flows.remove_flow(id) };
         if !cx.leases.get(paths.service.group_id).may_forward(cx.now) {
             // Keep the flow, because this node may regain the lease after a short stall. If it gave
@@ -326,7 +327,7 @@ impl Pipeline {
         // rate-limit their responses to SYN and SYN-ACK.
         if is_two_sided && !teardown.client_closed {
             let flags = if is_even { Flags::SYN | Flags::ACK } else { Flags::ACK };
-            generated.push(cx, &self.ports, &paths.client, build_probe_header(flags, attempt));
+            generated.push(cx, &self.ports, &paths.client, build_tcp_probe_header(flags, attempt));
         }
         if !teardown.backend_closed {
             if let Some(seq) = teardown.client_seq.filter(|_| !sees_responses) {
@@ -337,7 +338,7 @@ impl Pipeline {
             // node.
             if is_two_sided || sees_responses {
                 let flags = if is_even || !sees_responses { Flags::ACK } else { Flags::SYN };
-                generated.push(cx, &self.ports, &paths.backend, build_probe_header(flags, attempt));
+                generated.push(cx, &self.ports, &paths.backend, build_tcp_probe_header(flags, attempt));
             }
         }
         // If the attempt counter overflows, restart it at twice `MAX_CLIENT_TEARDOWN_ATTEMPTS`.
@@ -364,12 +365,15 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &FrameMut<'_>,
         d: &DissectedFrame,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         id: FlowId,
-        sender: ConnectionEnd,
+        sender: ClientOrBackend,
     ) -> Result<Verdict, NotForwarded> {
-        let paths =
-            ConnectionPaths::for_flow(&self.flows, cx.forwarding_tables, self.flows.flow_table.get(id));
+        let paths = RoutesToClientAndBackend::for_flow(
+            &self.flows,
+            cx.forwarding_tables,
+            self.flows.flow_table.get(id),
+        );
         let paths = paths.ok_or(Reason::NoService)?;
         let required_lease = cx.require_forwarding_lease(paths.service.group_id)?;
         if !self.flows.flow_table.get(id).is_resetting() {
@@ -385,18 +389,18 @@ impl Pipeline {
         let has_valid_seq = !(header.syn() || header.rst() && seq <= TCP_PROBE_ACK_NUMBER);
         if let Some(teardown) = self.connection_closer.teardowns.get_mut(&id) {
             match sender {
-                ConnectionEnd::Client => teardown.client_closed |= is_closed,
-                ConnectionEnd::Backend => teardown.backend_closed |= is_closed,
+                ClientOrBackend::Client => teardown.client_closed |= is_closed,
+                ClientOrBackend::Backend => teardown.backend_closed |= is_closed,
             }
-            if sender == ConnectionEnd::Client && has_valid_seq {
+            if sender == ClientOrBackend::Client && has_valid_seq {
                 teardown.client_seq = Some(seq);
             }
         }
-        if !self.connection_closer.response_limiter.try_take(cx.now) {
+        if !self.connection_closer.teardown_response_rate_limiter.try_take(cx.now) {
             return Err(Reason::AnswerRate.into());
         }
         if has_valid_seq {
-            let other = if sender == ConnectionEnd::Client { &paths.backend } else { &paths.client };
+            let other = if sender == ClientOrBackend::Client { &paths.backend } else { &paths.client };
             self.connection_closer.generated_frames.push(
                 cx,
                 &self.ports,
@@ -414,11 +418,11 @@ impl Pipeline {
     /// number of the client's segment. Nothing is sent in full NAT, because the SNAT port is
     /// unknown.
     #[cold]
-    pub(super) fn reset_untracked_backend(
+    pub(super) fn reset_untracked_backend_connection(
         &mut self,
         cx: &FrameContext<'_>,
         frame: &FrameMut<'_>,
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         service: &Service,
         backend: u16,
     ) {

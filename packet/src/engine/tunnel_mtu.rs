@@ -17,7 +17,7 @@ use etherparse::{icmpv4, icmpv6};
 
 use super::context::FrameContext;
 use super::counters::Event;
-use super::frame::{LeaseCondition, LeasePermission};
+use super::frame::{LeasePermission, LeaseRequiredToSend};
 use super::icmp::checksum_ok;
 use super::pipeline::Pipeline;
 use super::ports::Egress;
@@ -28,7 +28,7 @@ use crate::time::BootTime;
 use crate::wire::fragment::has_dont_fragment;
 use crate::wire::icmp::IcmpErrorKind;
 use crate::wire::tunnel::GUE_PORT;
-use crate::wire::{IpInfo, QuotedPacket, bytes, ipv4, ipv6, proto};
+use crate::wire::{ParsedIpHeaders, QuotedPacket, bytes, ipv4, ipv6, proto};
 
 /// The MTU of every IPv6 link is at least this large, so IPv6 hosts ignore a smaller path MTU (RFC
 /// 8201 §4).
@@ -110,7 +110,7 @@ impl TunnelPathMtuTable {
     pub(super) fn max_packet_len(
         &self,
         frame: &[u8],
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         (encapsulation, to): (Option<Encapsulation>, IpAddr),
         egress: Egress,
     ) -> usize {
@@ -146,7 +146,7 @@ fn max_inner_len(frame: &[u8], l3: usize, v6: bool, encapsulation: Encapsulation
 
 /// A "fragmentation needed" or "packet too big" error about an encapsulated packet.
 #[derive(Clone, Copy, Debug)]
-struct TunnelError {
+struct TunnelPacketTooBigError {
     backend: IpAddr,
     encapsulation: Encapsulation,
     mtu: u32,
@@ -155,8 +155,8 @@ struct TunnelError {
     inner_offset: usize,
 }
 
-impl TunnelError {
-    fn parse(frame: &[u8], ip: &IpInfo, outer: &QuotedPacket) -> Option<TunnelError> {
+impl TunnelPacketTooBigError {
+    fn parse(frame: &[u8], ip: &ParsedIpHeaders, outer: &QuotedPacket) -> Option<TunnelPacketTooBigError> {
         let v6 = ip.is_v6();
         let (kind, code) = (bytes::read_u8(frame, ip.l4_offset), bytes::read_u8(frame, ip.l4_offset + 1));
         let (mtu, min_mtu) = match (v6, kind, code) {
@@ -178,7 +178,12 @@ impl TunnelError {
             && mtu >= min_mtu
             && packet_len_from_ip_header(frame, outer.l3_offset, v6) > mtu as usize
             && checksum_ok(frame, ip);
-        is_plausible.then_some(TunnelError { backend: outer.dst, encapsulation, mtu, inner_offset })
+        is_plausible.then_some(TunnelPacketTooBigError {
+            backend: outer.dst,
+            encapsulation,
+            mtu,
+            inner_offset,
+        })
     }
 }
 
@@ -211,11 +216,11 @@ impl Pipeline {
         &mut self,
         cx: &FrameContext<'_>,
         frame: &[u8],
-        ip: &IpInfo,
+        ip: &ParsedIpHeaders,
         outer: &QuotedPacket,
     ) {
         let v6 = ip.is_v6();
-        let Some(error) = TunnelError::parse(frame, ip, outer) else { return };
+        let Some(error) = TunnelPacketTooBigError::parse(frame, ip, outer) else { return };
         if !self.tunnel_paths.tunnels.contains(&(error.backend, error.encapsulation)) {
             return;
         }
@@ -243,7 +248,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         frame: &[u8],
         outer: &QuotedPacket,
-        error: TunnelError,
+        error: TunnelPacketTooBigError,
     ) -> Option<()> {
         let (v6, l3) = (outer.is_v6(), error.inner_offset);
         let inner = QuotedPacket::parse_at_offset(frame, l3, outer.end_offset, v6).ok()?;
@@ -253,7 +258,8 @@ impl Pipeline {
             Protocol::from_number(inner.proto)?,
         )?;
         let service = &cx.forwarding_tables.services()[usize::from(index)];
-        let lease = LeaseCondition { vip_group_id: service.group_id, permission: LeasePermission::Forward };
+        let lease =
+            LeaseRequiredToSend { vip_group_id: service.group_id, permission: LeasePermission::Forward };
         let mtu = max_inner_len(frame, l3, v6, error.encapsulation, error.mtu);
         let must_relay = packet_len_from_ip_header(frame, l3, v6) > mtu
             && service.mode.encapsulation() == Some(error.encapsulation)

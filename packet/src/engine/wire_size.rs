@@ -2,7 +2,7 @@
 
 use super::frame::{FrameMut, Gso};
 use crate::drops::Reason;
-use crate::wire::{self, Fragment, IpInfo, Transport};
+use crate::wire::{self, Fragment, ParsedIpHeaders, Transport};
 
 /// The size of a frame after segmentation: its largest IP packet, the number of packets, and their
 /// total layer-3 bytes.
@@ -16,7 +16,7 @@ pub(crate) struct WireSize {
 impl WireSize {
     /// Computes the on-wire size of `frame`.
     #[inline]
-    pub(crate) fn from_frame(frame: &FrameMut<'_>, ip: &IpInfo) -> WireSize {
+    pub(crate) fn from_frame(frame: &FrameMut<'_>, ip: &ParsedIpHeaders) -> WireSize {
         let len = ip.len();
         let whole = WireSize { largest_packet: len, packets: 1, bytes: len as u64 };
         let segment = usize::from(frame.offload.gso_size);
@@ -44,7 +44,7 @@ impl WireSize {
 
 /// Checks that the offload metadata is consistent with the frame's headers. Call this before any
 /// rewrite that relies on the metadata.
-pub(crate) fn validate_offload_metadata(frame: &FrameMut<'_>, ip: &IpInfo) -> Result<(), Reason> {
+pub(crate) fn validate_offload_metadata(frame: &FrameMut<'_>, ip: &ParsedIpHeaders) -> Result<(), Reason> {
     let offload = &frame.offload;
     if offload.needs_csum {
         let at = ip.l4_checksum_offset().ok_or(Reason::BadOffload)?;

@@ -218,7 +218,7 @@ pub struct StateChange {
 impl StateChange {
     /// Returns the connection state before and after the packet.
     #[inline]
-    pub fn before_and_after(&self) -> (State, State) {
+    pub fn states_before_and_after(&self) -> (State, State) {
         (self.before.state, self.after.state)
     }
 

@@ -19,11 +19,11 @@ const PAGE_SIZE: usize = 4096;
 pub(super) struct HashIndex {
     current_bucket_array: HashBucketArray,
     /// The previous, smaller array while its entries are being migrated.
-    resize_in_progress: Option<HashArrayMigration>,
+    resize_in_progress: Option<IncrementalRehash>,
 }
 
 #[derive(Debug)]
-struct HashArrayMigration {
+struct IncrementalRehash {
     cells: HashBucketArray,
     /// The index of the next bucket to move during a resize. All earlier buckets of the old array
     /// are already empty.
@@ -68,7 +68,7 @@ impl HashIndex {
         } else if self.current_bucket_array.is_half_full() {
             let larger = HashBucketArray::new(self.current_bucket_array.cells.len() * 2);
             let cells = std::mem::replace(&mut self.current_bucket_array, larger);
-            self.resize_in_progress = Some(HashArrayMigration { cells, next_bucket_to_rehash: 0 });
+            self.resize_in_progress = Some(IncrementalRehash { cells, next_bucket_to_rehash: 0 });
         }
         self.current_bucket_array.insert(encode_hash_and_entry(hash, entry));
     }

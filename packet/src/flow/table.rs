@@ -184,7 +184,7 @@ impl FlowTable {
     ///
     /// # Panics
     /// The flow has been removed.
-    pub fn begin_reset(&mut self, id: FlowId, now: BootTime) -> StateChange {
+    pub fn mark_flow_as_resetting(&mut self, id: FlowId, now: BootTime) -> StateChange {
         let flow = self.entries.get_mut(id.0);
         flow.is_resetting = true;
         flow.mark_as_locally_owned();
@@ -335,7 +335,7 @@ impl FlowTable {
     /// The flow has already been removed.
     pub fn remove(&mut self, id: FlowId) -> Flow {
         self.timer_wheel.unlink(&mut self.entries, id.0);
-        self.remove_unscheduled_flow(id.0)
+        self.remove_flow_without_timer(id.0)
     }
 
     /// Handles the next flow whose idle timeout expired before `now`. Each examined flow or timer
@@ -361,7 +361,7 @@ impl FlowTable {
         }
         while let Some(entry) = self.timer_wheel.pop_expired(&mut self.entries, now.0, budget) {
             if leaves(self.entries.get(entry)) {
-                return Some(ExpiryOutcome::Removed(self.remove_unscheduled_flow(entry)));
+                return Some(ExpiryOutcome::Removed(self.remove_flow_without_timer(entry)));
             }
             let is_own = self.entries.get(entry).received_in_sync_round == 0;
             let mut due_ns = self.entries.get(entry).next_expiry_check_ns();
@@ -385,7 +385,7 @@ impl FlowTable {
             let deadline_ns = flow.expires_at_ns();
             let after = flow.tracking_state.presumed_closed_state().filter(|_| deadline_ns > now.0);
             let Some(after) = after else {
-                return Some(ExpiryOutcome::Removed(self.remove_unscheduled_flow(entry)));
+                return Some(ExpiryOutcome::Removed(self.remove_flow_without_timer(entry)));
             };
             let before = std::mem::replace(&mut flow.tracking_state, after);
             self.eviction_queues.requeue(&mut self.entries, entry, before);
@@ -429,7 +429,7 @@ impl FlowTable {
         self.entries.slots.iter().flatten()
     }
 
-    fn remove_unscheduled_flow(&mut self, entry: u32) -> Flow {
+    fn remove_flow_without_timer(&mut self, entry: u32) -> Flow {
         self.eviction_queues.unlink(&mut self.entries, entry);
         let flow = self.entries.slots[entry as usize]
             .take()

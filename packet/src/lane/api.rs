@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::flow_updates::FlowUpdateReceiver;
-use super::host::checks::TunnelledChecks;
+use super::host::checks::TunnelledHealthCheckRegistry;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::engine::{FlowImportCounts, FlowRecord, FlowUpdate};
@@ -156,7 +156,7 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns the registry of the health checks that are sent through IPIP or GUE tunnels, or
     /// `None` if such checks are not possible.
-    fn tunnelled_health_checks(&self) -> Option<&TunnelledChecks> {
+    fn tunnelled_health_checks(&self) -> Option<&TunnelledHealthCheckRegistry> {
         None
     }
 

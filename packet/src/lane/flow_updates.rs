@@ -17,7 +17,7 @@ const MAX_QUEUED_UPDATES: usize = 1 << 15;
 #[derive(Debug)]
 pub struct FlowUpdateReceiver {
     queue: Receiver<FlowUpdate>,
-    wake_signal: Arc<WakeSignal>,
+    wake_signal: Arc<FlowUpdateWakeupState>,
 }
 
 /// Selects which flow updates wake the thread that sends them to other nodes.
@@ -31,7 +31,7 @@ pub enum WakeCondition {
 }
 
 #[derive(Debug)]
-struct WakeSignal {
+struct FlowUpdateWakeupState {
     has_queue_overflowed: AtomicBool,
     /// Whether the queue may contain an urgent update that [`FlowUpdateReceiver::take_updates`] has
     /// not returned yet.
@@ -44,7 +44,7 @@ struct WakeSignal {
 /// The engine's end of the queue.
 struct FlowUpdateSender {
     queue: Sender<FlowUpdate>,
-    wake_signal: Arc<WakeSignal>,
+    wake_signal: Arc<FlowUpdateWakeupState>,
 }
 
 impl FlowUpdateReceiver {
@@ -55,7 +55,7 @@ impl FlowUpdateReceiver {
     pub(super) fn new() -> std::io::Result<(FlowUpdateReceiver, Box<dyn FlowOutbox>)> {
         let (sender, queue) = bounded(MAX_QUEUED_UPDATES);
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-        let signal = Arc::new(WakeSignal {
+        let signal = Arc::new(FlowUpdateWakeupState {
             has_queue_overflowed: AtomicBool::new(false),
             has_urgent_updates: AtomicBool::new(false),
             wake_condition: AtomicU8::new(0),

@@ -20,7 +20,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::wire::{OWN_ROUTE_PROTOCOL, RequestSocket};
+use super::wire::{KOMAINU_ROUTE_PROTOCOL, RequestSocket};
 
 /// `RT_TABLE_LOCAL`.
 const LOCAL_ROUTE_TABLE_ID: u8 = 255;
@@ -225,7 +225,7 @@ impl HostRoutes {
             route.header.scope =
                 if family == AddressFamily::Inet { RouteScope::Link } else { RouteScope::Universe };
             (route.header.protocol, route.header.kind) =
-                (RouteProtocol::Other(OWN_ROUTE_PROTOCOL), RouteType::Unicast);
+                (RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL), RouteType::Unicast);
             route
                 .attributes
                 .extend([RouteAttribute::Table(FWMARK_ROUTE_TABLE), RouteAttribute::Oif(self.ifindex)]);
@@ -238,7 +238,7 @@ impl HostRoutes {
                 RuleAttribute::FwMask(u32::MAX),
                 RuleAttribute::Priority(FWMARK_RULE_PRIORITY),
                 RuleAttribute::Table(FWMARK_ROUTE_TABLE),
-                RuleAttribute::Protocol(RouteProtocol::Other(OWN_ROUTE_PROTOCOL)),
+                RuleAttribute::Protocol(RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL)),
             ]);
             let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
             make(&mut self.socket, RouteNetlinkMessage::NewRule(rule), create)
@@ -275,7 +275,7 @@ pub(super) fn host_route_message(address: IpAddr, table: u8) -> RouteMessage {
         IpAddr::V6(_) => (AddressFamily::Inet6, 128, RouteScope::Universe),
     };
     header.table = table;
-    header.protocol = RouteProtocol::Other(OWN_ROUTE_PROTOCOL);
+    header.protocol = RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL);
     header.kind = RouteType::Unicast;
     route.attributes.push(RouteAttribute::Destination(RouteAddress::from(address)));
     route

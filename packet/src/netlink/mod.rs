@@ -40,7 +40,7 @@ pub use self::host_routes::{HostRoutes, has_strict_rp_filter};
 pub use self::proxy_address::is_proxy_address;
 pub use self::proxy_routes::{ProxyReplyRoute, ProxyRoutes};
 pub use self::table::{
-    Link, Neighbour, Neighbours, NetworkSnapshot, NextHopState, Route, RouteTarget, Routes, XdpState,
+    AttachedXdpMode, Link, Neighbour, Neighbours, NetworkSnapshot, NextHopState, Route, RouteTarget, Routes,
 };
 pub use self::vip_table::VipRouteTable;
 pub use self::xdp_features::{XdpFeatures, xdp_features};
@@ -67,18 +67,18 @@ const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Owns the thread that mirrors the kernel's tables. Dropping it stops the thread.
 #[derive(Debug)]
 pub struct NetlinkWatcher {
-    shared_state: Arc<NetlinkThreadShared>,
+    shared_state: Arc<NetlinkThreadSharedState>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// A handle for reading snapshots and requesting neighbour resolution. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct NetlinkHandle {
-    shared_state: Arc<NetlinkThreadShared>,
+    shared_state: Arc<NetlinkThreadSharedState>,
 }
 
 #[derive(Debug)]
-struct NetlinkThreadShared {
+struct NetlinkThreadSharedState {
     snapshot: ArcSwap<NetworkSnapshot>,
     neighbour_requests: Sender<(u32, IpAddr)>,
     /// Wakes the netlink thread.
@@ -91,7 +91,7 @@ struct NetlinkThreadShared {
     is_thread_alive: AtomicBool,
 }
 
-impl NetlinkThreadShared {
+impl NetlinkThreadSharedState {
     fn signal_link_change(&self) {
         if let Some(waker) = self.link_change_waker.get() {
             waker.wake_by_ref();
@@ -108,7 +108,7 @@ impl NetlinkWatcher {
     pub fn start(interfaces: Vec<String>) -> io::Result<NetlinkWatcher> {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         let (requests, waiting) = bounded(MAX_QUEUED_REQUESTS);
-        let shared = Arc::new(NetlinkThreadShared {
+        let shared = Arc::new(NetlinkThreadSharedState {
             snapshot: ArcSwap::from_pointee(NetworkSnapshot::default()),
             neighbour_requests: requests,
             wake_fd: EventFd::from_flags(flags)?,
@@ -236,7 +236,7 @@ pub fn read_default_routes(prefer: impl Fn(u32) -> bool) -> io::Result<Vec<Route
 }
 
 struct NetlinkThread {
-    shared_state: Arc<NetlinkThreadShared>,
+    shared_state: Arc<NetlinkThreadSharedState>,
     notification_socket: Socket,
     request_socket: RequestSocket,
     neighbour_requests: Receiver<(u32, IpAddr)>,
@@ -246,7 +246,7 @@ struct NetlinkThread {
 }
 
 /// Clears the `alive` flag when the thread exits, even if it panics.
-struct ClearAliveFlagOnDrop(Arc<NetlinkThreadShared>);
+struct ClearAliveFlagOnDrop(Arc<NetlinkThreadSharedState>);
 
 impl Drop for ClearAliveFlagOnDrop {
     fn drop(&mut self) {

@@ -124,7 +124,7 @@ impl ProxyRoutes {
     ///
     /// # Errors
     /// The kernel rejects a request.
-    pub fn restore_missing(
+    pub fn restore_missing_kernel_entries(
         &mut self,
         address: IpAddr,
         group: u32,

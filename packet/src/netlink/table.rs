@@ -26,12 +26,12 @@ pub struct Link {
     /// The maximum size in bytes of a frame merged by GRO, or 0 if the kernel does not report it.
     pub gro_max_len: u32,
     /// Whether any XDP program is attached, ours or another one.
-    pub xdp_state: XdpState,
+    pub xdp_state: AttachedXdpMode,
 }
 
 /// The mode in which an XDP program is attached to an interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum XdpState {
+pub enum AttachedXdpMode {
     /// No XDP program is attached.
     #[default]
     None,

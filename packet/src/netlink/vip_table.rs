@@ -12,7 +12,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::host_routes::host_route_message;
-use super::wire::{OWN_ROUTE_PROTOCOL, RequestSocket, route_address_to_ip};
+use super::wire::{KOMAINU_ROUTE_PROTOCOL, RequestSocket, route_address_to_ip};
 
 /// Adds and removes the VIP routes in one routing table.
 #[derive(Debug)]
@@ -90,19 +90,19 @@ impl VipRouteTable {
     fn routed_addresses(&mut self, family: AddressFamily) -> io::Result<Vec<IpAddr>> {
         let mut question = RouteMessage::default();
         (question.header.address_family, question.header.table) = (family, self.table_id);
-        question.header.protocol = RouteProtocol::Other(OWN_ROUTE_PROTOCOL);
+        question.header.protocol = RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL);
         let number = self.table_id;
         self.socket.dump(RouteNetlinkMessage::GetRoute(question), |answer| match answer {
-            RouteNetlinkMessage::NewRoute(route) => own_route_destination(&route, number),
+            RouteNetlinkMessage::NewRoute(route) => destination_if_own_route(&route, number),
             _ => None,
         })
     }
 }
 
 /// Returns a route's destination if it is one of our routes in `table`.
-fn own_route_destination(route: &RouteMessage, table: u8) -> Option<IpAddr> {
+fn destination_if_own_route(route: &RouteMessage, table: u8) -> Option<IpAddr> {
     let ours =
-        route.header.table == table && route.header.protocol == RouteProtocol::Other(OWN_ROUTE_PROTOCOL);
+        route.header.table == table && route.header.protocol == RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL);
     route.attributes.iter().filter(|_| ours).find_map(|attribute| match attribute {
         RouteAttribute::Destination(address) => route_address_to_ip(address),
         _ => None,

@@ -26,7 +26,7 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::ReceiveTimeout;
 use nix::sys::time::TimeVal;
 
-use super::table::{Link, Neighbour, Route, RouteTarget, XdpState};
+use super::table::{AttachedXdpMode, Link, Neighbour, Route, RouteTarget};
 
 /// Size of the receive buffer. The kernel puts at most 32 KiB of a dump into one datagram
 /// (`netlink(7)`).
@@ -324,9 +324,9 @@ fn parse_change(message: &RouteNetlinkMessage) -> Option<NetlinkChange> {
             Some(NetlinkChange::Addresses)
         }
         // Ignore our own routes. They point to the TUN device, and the data path never uses them.
-        RouteNetlinkMessage::NewRoute(m) | RouteNetlinkMessage::DelRoute(m) => {
-            (m.header.protocol != RouteProtocol::Other(OWN_ROUTE_PROTOCOL)).then_some(NetlinkChange::Routes)
-        }
+        RouteNetlinkMessage::NewRoute(m) | RouteNetlinkMessage::DelRoute(m) => (m.header.protocol
+            != RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL))
+        .then_some(NetlinkChange::Routes),
         RouteNetlinkMessage::NewNeighbour(m) => parse_neighbour(m).map(|(index, address, entry)| {
             NetlinkChange::Neighbour { ifindex: index, address, neighbour_entry: entry }
         }),
@@ -349,7 +349,7 @@ fn parse_link(message: &LinkMessage) -> Link {
         carrier: flags.contains(LinkFlags::LowerUp),
         mtu: 0,
         gro_max_len: 0,
-        xdp_state: XdpState::None,
+        xdp_state: AttachedXdpMode::None,
     };
     for attribute in &message.attributes {
         match attribute {
@@ -363,9 +363,9 @@ fn parse_link(message: &LinkMessage) -> Link {
                 for fact in facts {
                     if let LinkXdp::Attached(attached) = fact {
                         link.xdp_state = match attached {
-                            XdpAttached::None => XdpState::None,
-                            XdpAttached::SocketBuffer => XdpState::Generic,
-                            _ => XdpState::Native,
+                            XdpAttached::None => AttachedXdpMode::None,
+                            XdpAttached::SocketBuffer => AttachedXdpMode::Generic,
+                            _ => AttachedXdpMode::Native,
                         };
                     }
                 }
@@ -411,7 +411,7 @@ fn parse_route(message: &RouteMessage, prefer: &impl Fn(u32) -> bool) -> Option<
             other => gateway = gateway.or(parse_gateway(other)),
         }
     }
-    let ours = header.protocol == RouteProtocol::Other(OWN_ROUTE_PROTOCOL);
+    let ours = header.protocol == RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL);
     if table != u32::from(RouteHeader::RT_TABLE_MAIN)
         || header.tos != 0
         || header.source_prefix_length != 0
@@ -500,4 +500,4 @@ fn parse_neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Option<Ne
 
 /// The protocol number that identifies our routes, which `ip route` shows as `proto 107`. It is not
 /// assigned in `/etc/iproute2/rt_protos`.
-pub const OWN_ROUTE_PROTOCOL: u8 = 107;
+pub const KOMAINU_ROUTE_PROTOCOL: u8 = 107;

@@ -1,4 +1,4 @@
-//! Layer-2 communication on the service network. [`SegmentSocket`] exchanges datagrams between two
+//! Layer-2 communication on the service network. [`Layer2DatagramSocket`] exchanges datagrams between two
 //! load balancers. [`ArpNdpProber`] checks whether the gateway is reachable and whether another
 //! host answers for an address.
 //!
@@ -9,4 +9,4 @@ mod probe;
 mod socket;
 
 pub use self::probe::{ArpNdpProbeResult, ArpNdpProber, MAX_PROBED_ADDRESSES};
-pub use self::socket::{ETHERTYPE, MAX_PAYLOAD_LEN, SegmentSocket};
+pub use self::socket::{ETHERTYPE, Layer2DatagramSocket, MAX_PAYLOAD_LEN};

@@ -120,7 +120,7 @@ impl ArpNdpProber {
         enough: usize,
     ) -> io::Result<BTreeMap<IpAddr, Mac>> {
         let requests: Vec<Vec<u8>> = targets.iter().map(|a| build_request(*a, own)).collect();
-        let mut collector = ResponseCollector {
+        let mut collector = ProbeResponseCollector {
             own_mac: own,
             probed_addresses: targets,
             required_response_count: enough,
@@ -159,7 +159,7 @@ fn build_request(address: IpAddr, own: Mac) -> Vec<u8> {
 }
 
 /// Collects the responses to one probe.
-struct ResponseCollector<'a> {
+struct ProbeResponseCollector<'a> {
     own_mac: Mac,
     probed_addresses: &'a BTreeSet<IpAddr>,
     /// The collector stops waiting as soon as this many addresses have responded.
@@ -168,7 +168,7 @@ struct ResponseCollector<'a> {
     mac_by_address: BTreeMap<IpAddr, Mac>,
 }
 
-impl ResponseCollector<'_> {
+impl ProbeResponseCollector<'_> {
     /// Receives responses for up to `limit`.
     fn receive_responses(&mut self, sockets: &[OwnedFd; 2], limit: Duration) {
         let until = Instant::now() + limit;

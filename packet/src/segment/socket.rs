@@ -29,7 +29,7 @@ const REBIND_INTERVAL: Duration = Duration::from_secs(1);
 /// A layer-2 datagram socket on one interface. The interface may be temporarily missing. All
 /// methods are thread-safe and non-blocking.
 #[derive(Debug)]
-pub struct SegmentSocket {
+pub struct Layer2DatagramSocket {
     fd: OwnedFd,
     interface: String,
     state: Mutex<SocketState>,
@@ -43,12 +43,12 @@ struct SocketState {
     last_seen_peer_mac: Option<(Mac, Instant)>,
 }
 
-impl SegmentSocket {
+impl Layer2DatagramSocket {
     /// Opens a socket on `interface`, in the network namespace of the calling thread.
     ///
     /// # Errors
     /// `EPERM` without `CAP_NET_RAW`.
-    pub fn open(interface: &str) -> io::Result<SegmentSocket> {
+    pub fn open(interface: &str) -> io::Result<Layer2DatagramSocket> {
         // SAFETY: `socket` takes no pointers.
         let fd = unsafe {
             libc::socket(libc::AF_PACKET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK, 0)
@@ -58,7 +58,7 @@ impl SegmentSocket {
         }
         // SAFETY: `fd` is a newly created descriptor that nothing else owns.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-        let socket = SegmentSocket { fd, interface: interface.to_owned(), state: Mutex::default() };
+        let socket = Layer2DatagramSocket { fd, interface: interface.to_owned(), state: Mutex::default() };
         match socket.bind() {
             Ok(ifindex) => socket.lock_state().ifindex = ifindex,
             Err(e) if e.raw_os_error() == Some(libc::ENODEV) => {}

@@ -269,7 +269,8 @@ fn services_with_the_same_backends_share_a_maglev_table_keyed_by_address() {
     // Two ports on one address are two separate backends.
     let mut two = of(1, 80, true).backends;
     two[1].address = two[0].address;
-    let ids: HashSet<u32> = maglev_members(&two, true, |b| b.weight).iter().map(|m| m.id).collect();
+    let ids: HashSet<u32> =
+        weighted_backends_for_maglev(&two, true, |b| b.weight).iter().map(|m| m.id).collect();
     assert_eq!(ids.len(), 4);
 }
 

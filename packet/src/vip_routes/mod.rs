@@ -42,9 +42,9 @@ const MAX_ROUTE_REWRITES_PER_INTERVAL: usize = 256;
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(2);
 /// How long the monitor process waits after a lease has expired. The delay gives a running daemon
 /// time to withdraw the routes first.
-const MONITOR_GRACE_PERIOD: Duration = Duration::from_millis(10);
+const ROUTE_WATCHDOG_GRACE_PERIOD: Duration = Duration::from_millis(10);
 /// The monitor process's polling interval while there are no VIP routes.
-const MONITOR_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const WATCHDOG_IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A group whose VIPs are announced as routes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub struct AnnouncedGroup {
 
 /// A route to a VIP that the kernel rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RouteFailure {
+pub struct RejectedVipRoute {
     pub address: IpAddr,
     /// The name of the VIP group.
     pub group_name: String,
@@ -74,13 +74,13 @@ pub struct RouteFailure {
 /// withdraws the routes.
 #[derive(Debug)]
 pub struct VipRoutes {
-    shared_state: Arc<RouteThreadShared>,
+    shared_state: Arc<RouteThreadSharedState>,
     thread: Thread,
     join_handle: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Debug)]
-struct RouteThreadShared {
+struct RouteThreadSharedState {
     /// The lease expiry time of each group, indexed by `id % MAX_GROUPS` like the data path's
     /// leases.
     lease_deadlines: Box<[AtomicU64]>,
@@ -91,7 +91,7 @@ struct RouteThreadShared {
     /// deadline. The monitor process withdraws the routes at that deadline.
     has_routes: AtomicBool,
     route_deadline: Arc<SharedVipRouteDeadline>,
-    route_failure: Mutex<Option<RouteFailure>>,
+    route_failure: Mutex<Option<RejectedVipRoute>>,
     stop_requested: AtomicBool,
 }
 
@@ -107,7 +107,7 @@ impl VipRoutes {
         device: Result<u32, String>,
     ) -> io::Result<VipRoutes> {
         let table = VipRouteTable::open(deadline.route_table_id())?;
-        let shared = Arc::new(RouteThreadShared {
+        let shared = Arc::new(RouteThreadSharedState {
             lease_deadlines: (0..MAX_GROUPS).map(|_| AtomicU64::new(0)).collect(),
             groups_to_announce: Mutex::default(),
             withdrawn_groups: Mutex::default(),
@@ -169,7 +169,7 @@ impl VipRoutes {
     }
 
     /// Returns the reason why a VIP could not be announced, if there is one.
-    pub fn route_failure(&self) -> Option<RouteFailure> {
+    pub fn route_failure(&self) -> Option<RejectedVipRoute> {
         lock_ignoring_poison(&self.shared_state.route_failure).clone()
     }
 
@@ -197,7 +197,7 @@ fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The state of the thread that maintains the VIP routes.
 struct RouteThread {
-    shared_state: Arc<RouteThreadShared>,
+    shared_state: Arc<RouteThreadSharedState>,
     route_table: VipRouteTable,
     tun_ifindex: Result<u32, String>,
     /// The addresses that currently have a route.
@@ -276,7 +276,7 @@ impl RouteThread {
                     Ok(()) => _ = self.installed_routes.insert(address),
                     Err(why) => {
                         let number = self.route_table.table_id();
-                        route_failure.get_or_insert(RouteFailure {
+                        route_failure.get_or_insert(RejectedVipRoute {
                             address,
                             group_name: group.name.clone(),
                             table_id: number,
@@ -355,12 +355,12 @@ impl RouteWatchdog {
     pub fn withdraw_if_expired(&mut self) -> Duration {
         let until = self.route_deadline.get();
         if until == BootTime(0) {
-            return MONITOR_IDLE_INTERVAL;
+            return WATCHDOG_IDLE_POLL_INTERVAL;
         }
-        let left = until.plus(MONITOR_GRACE_PERIOD).since(BootTime::now());
+        let left = until.plus(ROUTE_WATCHDOG_GRACE_PERIOD).since(BootTime::now());
         if left.is_zero() {
             self.withdraw_all_routes();
-            return MONITOR_IDLE_INTERVAL;
+            return WATCHDOG_IDLE_POLL_INTERVAL;
         }
         left
     }

@@ -16,7 +16,7 @@
 //! checksums: the backend does that, and a partial checksum cannot be verified.
 //!
 //! GSO frames are valid, with an IPv4 total length or IPv6 payload length of up to 65,535. Any
-//! bytes after [`IpInfo::end_offset`] are padding.
+//! bytes after [`ParsedIpHeaders::end_offset`] are padding.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -51,7 +51,7 @@ pub struct DissectedFrame {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkLayer {
     /// IPv4 or IPv6.
-    Ip(IpInfo),
+    Ip(ParsedIpHeaders),
     /// An ARP packet, to be parsed with [`super::arp::ArpMessage::parse`].
     Arp,
     /// Any other protocol, which the load balancer ignores.
@@ -60,7 +60,7 @@ pub enum NetworkLayer {
 
 /// The parsed headers of an IP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IpInfo {
+pub struct ParsedIpHeaders {
     /// Source address.
     pub src: IpAddr,
     /// Destination address.
@@ -85,7 +85,7 @@ pub struct IpInfo {
     pub transport: Transport,
 }
 
-impl IpInfo {
+impl ParsedIpHeaders {
     /// Returns whether this is an IPv6 packet.
     pub fn is_v6(&self) -> bool {
         self.dst.is_ipv6()
@@ -241,7 +241,7 @@ pub fn dissect(frame: &[u8]) -> Result<DissectedFrame, Malformed> {
 
 /// Parses the IPv4 packet at offset `l3`.
 #[inline]
-fn dissect_v4(frame: &[u8], l3: usize) -> Result<IpInfo, Malformed> {
+fn dissect_v4(frame: &[u8], l3: usize) -> Result<ParsedIpHeaders, Malformed> {
     let data = bytes::clamped_slice(frame, l3, usize::MAX);
     let packet = ipv4::Packet::new_checked(data)?;
     let header_len = packet.header_len();
@@ -264,7 +264,7 @@ fn dissect_v4(frame: &[u8], l3: usize) -> Result<IpInfo, Malformed> {
     )?;
     let proto = packet.protocol();
     let (l4, end) = (l3 + header_len, l3 + total);
-    Ok(IpInfo {
+    Ok(ParsedIpHeaders {
         src: IpAddr::V4(packet.src()),
         dst: IpAddr::V4(packet.dst()),
         l3_offset: l3,
@@ -281,7 +281,7 @@ fn dissect_v4(frame: &[u8], l3: usize) -> Result<IpInfo, Malformed> {
 
 /// Parses the IPv6 packet at offset `l3`.
 #[inline]
-fn dissect_v6(frame: &[u8], l3: usize) -> Result<IpInfo, Malformed> {
+fn dissect_v6(frame: &[u8], l3: usize) -> Result<ParsedIpHeaders, Malformed> {
     let data = bytes::clamped_slice(frame, l3, usize::MAX);
     let packet = ipv6::Packet::new_checked(data)?;
     let end = l3 + ipv6::HEADER_LEN + usize::from(packet.payload_len());
@@ -300,7 +300,7 @@ fn dissect_v6(frame: &[u8], l3: usize) -> Result<IpInfo, Malformed> {
             usize::from(u16::MAX),
         )?;
     }
-    Ok(IpInfo {
+    Ok(ParsedIpHeaders {
         src: IpAddr::V6(packet.src()),
         dst: IpAddr::V6(packet.dst()),
         l3_offset: l3,

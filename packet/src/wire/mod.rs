@@ -47,7 +47,7 @@ mod pretty;
 #[cfg(test)]
 mod tests;
 
-pub use self::dissect::{DissectedFrame, Fragment, IpInfo, NetworkLayer, Transport, dissect};
+pub use self::dissect::{DissectedFrame, Fragment, NetworkLayer, ParsedIpHeaders, Transport, dissect};
 pub use self::ethernet::EtherType;
 pub use self::malformed::Malformed;
 pub use self::pretty::FrameSummary;

@@ -10,7 +10,7 @@ use etherparse::icmpv6::{
 };
 use etherparse::{Icmpv6Header, Icmpv6Slice, Icmpv6Type};
 
-use super::dissect::{IpInfo, Transport};
+use super::dissect::{ParsedIpHeaders, Transport};
 use super::ethernet::{self, EtherType, Mac};
 use super::malformed::Malformed;
 use super::{bytes, icmp, ip, proto};
@@ -59,7 +59,7 @@ impl NdpMessage {
     ///
     /// # Errors
     /// The message is invalid according to RFC 4861 §7.1.1 or §7.1.2.
-    pub fn parse(frame: &[u8], ip: &IpInfo) -> Result<Option<NdpMessage>, Malformed> {
+    pub fn parse(frame: &[u8], ip: &ParsedIpHeaders) -> Result<Option<NdpMessage>, Malformed> {
         let (Transport::Icmpv6 { icmp_type: kind, .. }, Some((src, dst))) =
             (ip.transport, ip.ipv6_addresses())
         else {

@@ -7,7 +7,7 @@ use etherparse::{TcpSlice, icmpv4, icmpv6};
 
 use super::arp;
 use super::bytes;
-use super::dissect::{Fragment, IpInfo, NetworkLayer, Transport, dissect};
+use super::dissect::{Fragment, NetworkLayer, ParsedIpHeaders, Transport, dissect};
 use super::ethernet;
 use super::icmp;
 use super::ndp;
@@ -51,7 +51,7 @@ impl fmt::Display for FrameSummary<'_> {
     }
 }
 
-fn format_ip_packet(f: &mut fmt::Formatter<'_>, frame: &[u8], ip: &IpInfo) -> fmt::Result {
+fn format_ip_packet(f: &mut fmt::Formatter<'_>, frame: &[u8], ip: &ParsedIpHeaders) -> fmt::Result {
     f.write_str(if ip.is_v6() { "IP6 " } else { "IP " })?;
     match ip.ports() {
         Some((src, dst)) => {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use etherparse::{icmpv4, icmpv6};
 
 use super::bytes;
-use super::dissect::{Fragment, IpInfo, Transport};
+use super::dissect::{Fragment, ParsedIpHeaders, Transport};
 use super::icmp;
 use super::ipv4;
 use super::ipv6;
@@ -54,7 +54,7 @@ impl QuotedPacket {
     /// # Errors
     /// The quoted packet is too short to identify its flow, has the wrong IP version, or is a later
     /// fragment (`BadFragment`).
-    pub fn parse(frame: &[u8], ip: &IpInfo) -> Result<Option<QuotedPacket>, Malformed> {
+    pub fn parse(frame: &[u8], ip: &ParsedIpHeaders) -> Result<Option<QuotedPacket>, Malformed> {
         if ip.fragment != Fragment::Unfragmented {
             return Ok(None);
         }

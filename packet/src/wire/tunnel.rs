@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use etherparse::UdpHeader;
 
-use super::{Fragment, IpInfo, bytes, ip, ipv4, ipv6, proto, udp};
+use super::{Fragment, ParsedIpHeaders, bytes, ip, ipv4, ipv6, proto, udp};
 
 /// The IANA-assigned UDP port on which backends receive GUE.
 pub const GUE_PORT: u16 = 6080;
@@ -34,7 +34,13 @@ impl Encapsulation {
 
     /// Appends the tunnel headers from `src` to `dst` for the inner packet `ip`, which is `len`
     /// bytes long. DSCP and ECN are copied from the inner packet (RFC 6040).
-    pub fn append_headers(self, (src, dst): (IpAddr, IpAddr), ip: &IpInfo, len: usize, into: &mut Vec<u8>) {
+    pub fn append_headers(
+        self,
+        (src, dst): (IpAddr, IpAddr),
+        ip: &ParsedIpHeaders,
+        len: usize,
+        into: &mut Vec<u8>,
+    ) {
         let inner = if ip.is_v6() { proto::IPV6 } else { proto::IPIP };
         let outer =
             |protocol| ip::Header { traffic_class: ip.traffic_class, ..ip::Header::new(src, dst, protocol) };
@@ -67,7 +73,7 @@ impl Encapsulation {
 /// Hashes the inner flow to derive the outer UDP source port and the IPv6 flow label, so that all
 /// packets of a flow take the same path. Fragments are hashed without ports, because only the first
 /// fragment has them.
-fn flow_hash(ip: &IpInfo) -> u32 {
+fn flow_hash(ip: &ParsedIpHeaders) -> u32 {
     let client = match ip.src {
         IpAddr::V4(a) => a.to_bits(),
         IpAddr::V6(a) => a.to_bits() as u32,

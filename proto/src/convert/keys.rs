@@ -6,7 +6,7 @@ use super::ConvertError;
 use crate::login::Login;
 use crate::network::{Network, NetworkError};
 use crate::password::Password;
-use crate::ports::{LocalPort, PortsError};
+use crate::ports::{LocalPort, PortParseError};
 
 /// Converts the value of a key to and from its protobuf type `W`.
 pub(super) trait ProtobufConvertible<W>: Sized {
@@ -83,7 +83,7 @@ impl ProtobufConvertible<Vec<String>> for Vec<LocalPort> {
 
     fn from_message(wire: &Vec<String>, key: &'static str, _: Self) -> Result<Self, ConvertError> {
         let port = |text: &String| {
-            text.parse::<LocalPort>().map_err(|e: PortsError| ConvertError::new(key, text, e.to_string()))
+            text.parse::<LocalPort>().map_err(|e: PortParseError| ConvertError::new(key, text, e.to_string()))
         };
         wire.iter().map(port).collect()
     }

@@ -9,7 +9,7 @@ use super::ConvertError;
 use crate::admin as wire;
 
 /// The size limit for the expanded configuration, in bytes. It applies to the sum of
-/// [`service_bytes_for_all_vips`] over all services.
+/// [`expanded_service_size_bytes`] over all services.
 pub const MAX_EXPANDED_CONFIG_BYTES: usize = 8 << 20;
 /// The approximate memory use of one HTTP route (a pair of host and path), in bytes.
 const ESTIMATED_ROUTE_BYTES: usize = 64;
@@ -19,7 +19,7 @@ const ESTIMATED_ROUTE_BYTES: usize = 64;
 const MAX_SERVICE_NAME_LEN: usize = 256;
 
 /// Returns the size in bytes of `service` and its routes, counted once for each VIP.
-pub fn service_bytes_for_all_vips(service: &wire::Service) -> usize {
+pub fn expanded_service_size_bytes(service: &wire::Service) -> usize {
     let vips = service.vips.len().max(1);
     let routes = service.http.as_ref().map_or(0, |http| http.hosts.len().saturating_mul(http.paths.len()));
     // Each additional VIP gets its own copy of the service's HTTP routes, so add the size of these
@@ -40,7 +40,7 @@ pub fn check_size_limits(services: &[wire::Service]) -> Result<(), ConvertError>
         );
         return Err(ConvertError::new(format!("service[{i}].name"), "", reason));
     }
-    let len = services.iter().map(service_bytes_for_all_vips).fold(0, usize::saturating_add);
+    let len = services.iter().map(expanded_service_size_bytes).fold(0, usize::saturating_add);
     if len > MAX_EXPANDED_CONFIG_BYTES {
         let reason = format!(
             "the service definitions take {len} bytes, and the limit is {} MiB; a service counts once for \

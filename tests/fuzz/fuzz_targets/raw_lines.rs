@@ -77,7 +77,7 @@ fn read_line(line: &str) -> CheckResult {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     match words.as_slice() {
         ["acl", name, test @ ..] => {
-            require(name.starts_with("own-"), "the line uses a generated ACL").and(check_acl_test(test))
+            require(name.starts_with("own-"), "the line uses a generated ACL").and(check_acl_criterion_and_patterns(test))
         }
         ["compression", "algo" | "type", ..] => Ok(()),
         ["http-error", reply @ ..] => check_reply_or_redirect_options(reply),
@@ -135,7 +135,7 @@ fn check_acl_condition(words: &[&str]) -> CheckResult {
         match word.trim_start_matches('!') {
             "{" => {
                 let end = rest.iter().position(|word| *word == "}").ok_or("a brace is not closed")?;
-                check_acl_test(&rest[..end])?;
+                check_acl_criterion_and_patterns(&rest[..end])?;
                 rest = &rest[end + 1..];
             }
             "or" => {}
@@ -150,7 +150,7 @@ fn check_acl_condition(words: &[&str]) -> CheckResult {
     Ok(())
 }
 
-fn check_acl_test(words: &[&str]) -> CheckResult {
+fn check_acl_criterion_and_patterns(words: &[&str]) -> CheckResult {
     let [expression, rest @ ..] = words else { return Err("an ACL test is empty".to_owned()) };
     check_sample_expression(expression)?;
     // The next words may be converters, which HAProxy appends to the sample expression, so check

@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use arbitrary::Arbitrary;
 use komainu_packet::engine::{
     Engine, EngineConfig, Event, FrameMut, LeasePermission, OffloadMetadata, Port, PortConfig, Verdict,
-    compile_plan,
+    compile_forwarding_tables,
 };
 use komainu_packet::lane::{FlowFilter, FlowKey};
 use komainu_packet::lease::{Lease, LeaseTable};
@@ -111,7 +111,7 @@ pub fn run(ops: Vec<Op>) {
 fn initial_tables() -> &'static Arc<ForwardingTables> {
     static TABLES: OnceLock<Arc<ForwardingTables>> = OnceLock::new();
     TABLES.get_or_init(|| {
-        Arc::new(compile_plan(build::initial_plan(), None).expect("the initial plan must be valid"))
+        Arc::new(compile_forwarding_tables(build::initial_plan(), None).expect("the initial plan must be valid"))
     })
 }
 

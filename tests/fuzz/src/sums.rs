@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use komainu_packet::engine::OffloadMetadata;
-use komainu_packet::wire::dissect::{Fragment, IpInfo, NetworkLayer, Transport, dissect};
+use komainu_packet::wire::dissect::{Fragment, ParsedIpHeaders, NetworkLayer, Transport, dissect};
 
 /// Returns whether the L4 checksum of `frame` is correct. `offload` says whether the checksum is
 /// partial. Returns `None` for cases that cannot be verified: non-IP frames, fragments, other
@@ -39,7 +39,7 @@ pub fn l4_checksum_ok(frame: &[u8], offload: &OffloadMetadata) -> Option<bool> {
     Some(fold(sum) == 0xffff)
 }
 
-fn pseudo_header_sum(ip: &IpInfo) -> u64 {
+fn pseudo_header_sum(ip: &ParsedIpHeaders) -> u64 {
     let address = |a: IpAddr| match a {
         IpAddr::V4(a) => sum_words(&a.octets()),
         IpAddr::V6(a) => sum_words(&a.octets()),

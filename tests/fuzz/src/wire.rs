@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use komainu_packet::checksum::{self, ChecksumDelta, L4ChecksumState, OnesComplementSum};
-use komainu_packet::wire::dissect::{Fragment, IpInfo, NetworkLayer, dissect};
+use komainu_packet::wire::dissect::{Fragment, ParsedIpHeaders, NetworkLayer, dissect};
 use komainu_packet::wire::{
     FrameSummary, QuotedPacket, arp, bytes, ethernet, icmp, ipv4, ipv6, ndp, proto, tcp, udp,
 };
@@ -62,7 +62,7 @@ fn check_frame(data: &[u8]) {
     assert_eq!((frame.dst(), frame.src()), (MAC, MAC));
 }
 
-fn assert_ip_offsets_in_bounds(frame: &[u8], ip: &IpInfo) {
+fn assert_ip_offsets_in_bounds(frame: &[u8], ip: &ParsedIpHeaders) {
     assert!(ip.l3_offset < ip.l4_offset && ip.l4_offset <= ip.end_offset && ip.end_offset <= frame.len());
     assert_eq!(ip.src.is_ipv4(), ip.dst.is_ipv4());
     assert_eq!((ip.ipv4_addresses().is_some(), ip.ipv6_addresses().is_some()), (!ip.is_v6(), ip.is_v6()));

@@ -32,7 +32,7 @@ pub(super) fn run_script(host: &Host, script: &str) -> Result<()> {
 
 /// Loads IPVS if necessary. Fails if IPVS is unavailable or its connection table is too small for a
 /// fair comparison.
-pub(super) fn check_ipvs(host: &Host) -> Result<()> {
+pub(super) fn ensure_ipvs_is_usable(host: &Host) -> Result<()> {
     if !Path::new(IPVS_STATUS_PATH).exists() {
         run_script(host, &format!("modprobe ip_vs conn_tab_bits={IPVS_TABLE_BITS}"))
             .context("the kernel has no IPVS")?;
@@ -52,7 +52,7 @@ fn parse_ipvs_table_size(status: &str) -> Option<u32> {
 }
 
 /// Fails if the kernel does not support nftables flowtables.
-pub(super) fn check_flowtable(host: &Host) -> Result<()> {
+pub(super) fn ensure_kernel_supports_flowtables(host: &Host) -> Result<()> {
     run_script(host, &format!("nft 'add table ip bench; {ADD_FLOWTABLE_COMMAND}' 2>/dev/null"))
         .ok()
         .context("nft failed to create a flowtable: the kernel needs CONFIG_NF_FLOW_TABLE")

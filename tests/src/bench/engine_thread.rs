@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use komainu_packet::engine::{DEFAULT_MAX_FLOWS, FlowOutbox, FlowUpdate};
-use komainu_packet::lane::kernel::flow_table::GrowthStatus;
+use komainu_packet::lane::kernel::flow_table::FlowTableGrowthStatus;
 use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::lease::Lease;
 use komainu_packet::plan::Mode;
@@ -66,12 +66,12 @@ fn measure_flow_rates_one_round() -> Result<[f64; 4]> {
     let mut owner = start_data_path();
     let (sender, queue) = sync_channel(2 * CONNECTION_COUNT as usize);
     owner.engine_mut().set_flow_outbox(Box::new(FlowUpdateQueue(sender)));
-    let flow_events = measure_flow_events(&mut owner)?;
+    let flow_events = measure_flow_event_rate(&mut owner)?;
     let sync_export = measure_flow_export_rate(&mut owner)?;
     let sync_apply = measure_standby_flow_import_rate(&queue.try_iter().collect::<Vec<_>>())?;
 
     let mut time = Duration::ZERO;
-    add_cpu_time(&mut time, || owner.run_timers_after(TIME_UNTIL_FLOWS_EXPIRE))?;
+    add_cpu_time(&mut time, || owner.advance_time_and_run_timers(TIME_UNTIL_FLOWS_EXPIRE))?;
     let left = owner.tracked_flow_count();
     ensure!(left == 0, "{left} of {CONNECTION_COUNT} flows did not expire");
     Ok([flow_events, sync_export, sync_apply, f64::from(CONNECTION_COUNT) / time.as_secs_f64()])
@@ -84,7 +84,7 @@ fn start_data_path() -> TestDataPath {
 }
 
 /// Establishes all connections, and returns the rate at which the engine applies their events.
-fn measure_flow_events(owner: &mut TestDataPath) -> Result<f64> {
+fn measure_flow_event_rate(owner: &mut TestDataPath) -> Result<f64> {
     let (mut events, mut time) = (0, Duration::ZERO);
     for first in (0..CONNECTION_COUNT).step_by(BATCH_SIZE as usize) {
         for flow in first..first + BATCH_SIZE {
@@ -127,8 +127,10 @@ fn measure_standby_flow_import_rate(updates: &[FlowUpdate]) -> Result<f64> {
     standby.engine_mut().leases().set(GROUP_ID, expired);
     let mut time = Duration::ZERO;
     for batch in updates.chunks(BATCH_SIZE as usize) {
-        add_cpu_time(&mut time, || standby.engine_mut().adopt_flow_updates(batch, 1, BootTime::now()))?;
-        while standby.step_flow_table_growth() != GrowthStatus::Idle {}
+        add_cpu_time(&mut time, || {
+            standby.engine_mut().apply_flow_updates_from_peer(batch, 1, BootTime::now())
+        })?;
+        while standby.step_flow_table_growth() != FlowTableGrowthStatus::Idle {}
     }
     let stored = standby.tracked_flow_count();
     ensure!(stored == u64::from(CONNECTION_COUNT), "the standby stored {stored} of {CONNECTION_COUNT} flows");

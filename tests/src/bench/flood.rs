@@ -11,7 +11,8 @@ use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::plan::Mode;
 
 use super::program::{
-    self, ACK, FLOW_COUNTS, LoadedProgram, SYN, XDP_TX, time_program, time_program_and_check_action,
+    self, ACK, EbpfProgramUnderBenchmark, FLOW_COUNTS, SYN, XDP_TX, time_program,
+    time_program_and_check_action,
 };
 use super::report::{BenchResult, median};
 
@@ -57,8 +58,8 @@ fn time_with_and_without_flood(harness: &EbpfTestHarness, mode: Mode, packets: u
     // In full NAT, the eBPF program for the flood measurement starts with an enlarged flow table.
     // The benchmark then fills the table with as many flows as a SYN flood can create.
     let (baseline, flooded) = (
-        LoadedProgram::new(mode, false, false)?,
-        LoadedProgram::with_capacity(mode, false, false, FLOW_MAP_CAPACITY_AFTER_RESIZE)?,
+        EbpfProgramUnderBenchmark::new(mode, false, false)?,
+        EbpfProgramUnderBenchmark::with_capacity(mode, false, false, FLOW_MAP_CAPACITY_AFTER_RESIZE)?,
     );
     let packet = |flows, flags, runs: u32| Bench {
         runs: runs.into(),
@@ -73,7 +74,7 @@ fn time_with_and_without_flood(harness: &EbpfTestHarness, mode: Mode, packets: u
     time_program(harness, &flood(0), flooded.program_fd()?, 2 * MAX_HALF_OPEN_FLOWS)?;
 
     let slices = (packets / PACKETS_BETWEEN_FLOOD_BATCHES / MEASUREMENTS_PER_ROUND).max(1);
-    let part = |part: u32, loaded: &LoadedProgram, in_flood: bool| -> Result<f64> {
+    let part = |part: u32, loaded: &EbpfProgramUnderBenchmark, in_flood: bool| -> Result<f64> {
         let (mut floor, mut cost) = (0.0, 0.0);
         for slice in part * slices..(part + 1) * slices {
             for (program, sum) in

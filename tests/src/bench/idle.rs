@@ -33,7 +33,7 @@ const WARM_UP_DURATION: Duration = Duration::from_secs(5);
 
 /// The CPU and memory usage of one node, with one sample per benchmark round.
 #[derive(Clone, Default)]
-struct NodeSamples {
+struct NodeResourceUsageSamples {
     cpu_ms_per_second: Vec<f64>,
     resident_mib: Vec<f64>,
 }
@@ -91,7 +91,7 @@ pub fn measure_idle_daemons(
     }
     thread::sleep(WARM_UP_DURATION);
     let nodes: Vec<Vec<i32>> = clusters.iter().flat_map(IdleCluster::processes).collect();
-    let mut samples = vec![NodeSamples::default(); nodes.len()];
+    let mut samples = vec![NodeResourceUsageSamples::default(); nodes.len()];
     for _ in 0..runs {
         let before = nodes.iter().map(|pids| cpu_time(pids)).collect::<Result<Vec<_>>>()?;
         let start = Instant::now();

@@ -13,7 +13,7 @@ use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::plan::{BackendPlan, Mode};
 
 use super::report::BenchResult;
-use crate::offline_data_path::{SegmentFlags, TestDataPath, healthy_backend};
+use crate::offline_data_path::{TcpSegmentFlags, TestDataPath, healthy_backend};
 
 /// Prefix of the result names for established connections.
 pub const METRIC_PREFIX: &str = "flow_memory";
@@ -108,11 +108,11 @@ const MEMORY_BENCHMARKS: [MemoryBenchmark; 9] = [
     },
 ];
 
-/// Measures all cases. Each runs as `program --memory-of NAME`, which must call [`measure_case`].
+/// Measures all cases. Each runs as `program --memory-of NAME`, which must call [`run_memory_benchmark`].
 ///
 /// # Errors
 /// Fails if any case fails.
-pub fn measure_all_cases(program: &std::path::Path) -> Result<Vec<BenchResult>> {
+pub fn run_all_memory_benchmarks(program: &std::path::Path) -> Result<Vec<BenchResult>> {
     let mut lines = Vec::new();
     for case in MEMORY_BENCHMARKS {
         let output = Command::new(program).args(["--memory-of", case.name]).output()?;
@@ -142,7 +142,7 @@ pub fn measure_all_cases(program: &std::path::Path) -> Result<Vec<BenchResult>> 
 ///
 /// # Errors
 /// Fails if the case does not exist or the memory usage cannot be read.
-pub fn measure_case(name: &str) -> Result<f64> {
+pub fn run_memory_benchmark(name: &str) -> Result<f64> {
     let case = MEMORY_BENCHMARKS
         .into_iter()
         .find(|c| c.name == name)
@@ -160,11 +160,11 @@ pub fn measure_case(name: &str) -> Result<f64> {
     let before = memory_used()?;
     if matches!(case.workload, Workload::UnansweredSynFlood | Workload::FloodWithSynAcks) {
         for flow in FLOWS_BEFORE_BASELINE_MEASUREMENT..FLOWS_BEFORE_BASELINE_MEASUREMENT + FLOOD_SYNS {
-            let there = path.send_client_segment(flow, SegmentFlags::Syn);
+            let there = path.send_client_segment(flow, TcpSegmentFlags::Syn);
             if case.workload == Workload::FloodWithSynAcks
                 && let Some((_, there)) = there
             {
-                path.send_backend_reply(&there, SegmentFlags::SynAck);
+                path.send_backend_reply(&there, TcpSegmentFlags::SynAck);
             }
         }
         // The flood must not have evicted the established flows.

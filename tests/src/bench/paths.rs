@@ -40,7 +40,7 @@ const HAPROXY_ADDRESSES: [IpAddr; 2] = [ipv4_address(192, 0, 2, 4), ipv4_address
 /// plan can contain all three modes.
 const PORT_DSR: u16 = 5001;
 const PORT_NAT: u16 = 5002;
-const PORT_TRANSPARENT: u16 = 5003;
+const PORT_TRANSPARENT_NAT: u16 = 5003;
 const PORT_HAPROXY: u16 = 5013;
 
 /// A path from the client to a server.
@@ -189,7 +189,7 @@ impl BenchNetwork {
                 data_path::add_service(
                     &mut plan,
                     vip,
-                    PORT_TRANSPARENT,
+                    PORT_TRANSPARENT_NAT,
                     protocol,
                     Mode::NatTransparent,
                     &[INSIDE_BACKEND_ADDRESS],
@@ -311,8 +311,8 @@ fn network_paths() -> Vec<NetworkPath> {
                 &peers(KERNEL_FORWARDING_PATH),
                 "bi1",
                 balancer.client_address_for_transparent_nat(),
-                (vip, PORT_TRANSPARENT),
-                (INSIDE_BACKEND_ADDRESS, PORT_TRANSPARENT),
+                (vip, PORT_TRANSPARENT_NAT),
+                (INSIDE_BACKEND_ADDRESS, PORT_TRANSPARENT_NAT),
             ),
         ]);
     }

@@ -19,7 +19,7 @@ use komainu_packet::flow::BackendKey;
 use komainu_packet::hash;
 use komainu_packet::lane::kernel::abi::{self, Bench, FlowCell, Hop, LeaseCell, Plain};
 use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
-use komainu_packet::lane::kernel::flow_table::GrowthStatus;
+use komainu_packet::lane::kernel::flow_table::FlowTableGrowthStatus;
 use komainu_packet::lane::kernel::maps::FlowLookupMode;
 use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
 use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
@@ -66,7 +66,7 @@ pub(super) const XDP_TX: u32 = 3;
 ///
 /// # Errors
 /// Fails if the kernel rejects the eBPF program or the program does not forward the packets.
-pub fn measure_all_modes(flows: &[u32], runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
+pub fn measure_all_forwarding_modes(flows: &[u32], runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
     let harness = EbpfTestHarness::load()?;
     let mut lines = measure_clock_helper_cost(&harness, runs, packets)?;
     for (mode, v6) in [
@@ -82,7 +82,7 @@ pub fn measure_all_modes(flows: &[u32], runs: usize, packets: u32) -> Result<Vec
             if mode == Mode::Nat && in_transition {
                 continue;
             }
-            let loaded = LoadedProgram::new(mode, v6, in_transition)?;
+            let loaded = EbpfProgramUnderBenchmark::new(mode, v6, in_transition)?;
             lines.extend(loaded.measure_cost_per_packet(&harness, flows, runs, packets)?);
         }
     }
@@ -113,7 +113,7 @@ fn measure_clock_helper_cost(
 }
 
 /// A loaded eBPF program with an installed forwarding plan.
-pub(super) struct LoadedProgram {
+pub(super) struct EbpfProgramUnderBenchmark {
     ebpf_program: LoadedEbpfProgram,
     flow_events: Mutex<FlowEventConsumer>,
     engine: Engine,
@@ -122,10 +122,15 @@ pub(super) struct LoadedProgram {
     has_two_maglev_tables: bool,
 }
 
-impl LoadedProgram {
+impl EbpfProgramUnderBenchmark {
     /// Loads the eBPF program with one service of 100 backends in `mode`.
-    pub(super) fn new(mode: Mode, v6: bool, in_transition: bool) -> Result<LoadedProgram> {
-        LoadedProgram::with_capacity(mode, v6, in_transition, MapCapacities::default().initial_flows)
+    pub(super) fn new(mode: Mode, v6: bool, in_transition: bool) -> Result<EbpfProgramUnderBenchmark> {
+        EbpfProgramUnderBenchmark::with_capacity(
+            mode,
+            v6,
+            in_transition,
+            MapCapacities::default().initial_flows,
+        )
     }
 
     /// Like `new`, but `first_flows` sets the initial capacity of the eBPF flow table.
@@ -134,7 +139,7 @@ impl LoadedProgram {
         v6: bool,
         in_transition: bool,
         first_flows: u32,
-    ) -> Result<LoadedProgram> {
+    ) -> Result<EbpfProgramUnderBenchmark> {
         // Leave capacity for new flows in addition to the pre-populated ones.
         let flows = FLOW_COUNTS[3] + NEW_FLOWS_PER_ROUND;
         let sizes =
@@ -165,7 +170,7 @@ impl LoadedProgram {
         engine.install_plan(build_forwarding_plan(mode, v6, in_transition), BootTime(0))?;
         PlanWriter::new(Arc::clone(&maps))
             .install(&PlanSnapshot::from_engine(&engine), &FixedMacNextHopLookup([2, 0, 0, 1, 0, 1]))?;
-        Ok(LoadedProgram {
+        Ok(EbpfProgramUnderBenchmark {
             ebpf_program: kernel,
             flow_events: events,
             engine,
@@ -313,7 +318,7 @@ impl LoadedProgram {
     /// as the data path would.
     pub(super) fn allow_new_flows(&self, flows: u64) -> Result<()> {
         let maps = self.ebpf_program.maps();
-        while maps.grow_flow_table() != GrowthStatus::Idle {}
+        while maps.grow_flow_table() != FlowTableGrowthStatus::Idle {}
         self.flow_events.lock().unwrap_or_else(PoisonError::into_inner).set_flow_quota_of_each_cpu(flows);
         Ok(())
     }

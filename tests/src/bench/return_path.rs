@@ -5,7 +5,7 @@ use anyhow::Result;
 use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::plan::Mode;
 
-use super::program::{LoadedProgram, METRIC_PREFIX, XDP_TX};
+use super::program::{EbpfProgramUnderBenchmark, METRIC_PREFIX, XDP_TX};
 use super::report::BenchResult;
 
 /// Flow counts to measure. With one backend and one SNAT address, the number of SNAT ports limits
@@ -21,7 +21,7 @@ pub fn measure_reply_packet_cost(runs: usize, packets: u32) -> Result<Vec<BenchR
     let mut lines = Vec::new();
     for (mode, name) in [(Mode::NatTransparent, "nat_transparent"), (Mode::Nat, "nat")] {
         for (v6, family) in [(false, "v4"), (true, "v6")] {
-            let loaded = LoadedProgram::new(mode, v6, false)?;
+            let loaded = EbpfProgramUnderBenchmark::new(mode, v6, false)?;
             for flows in FLOW_COUNTS {
                 let answer = loaded.prepare_backend_reply_packets(flows)?;
                 let values =

@@ -32,7 +32,7 @@ use crate::data_path;
 
 static EBPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/wire.o"));
 
-const SEGMENT_NAME: &str = "wire";
+const NETWORK_SEGMENT_NAME: &str = "wire";
 const GENERATOR_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
 const BALANCER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 const BACKEND_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11));
@@ -44,7 +44,7 @@ const SNAT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 150));
 /// connection to a backend, so a single backend would run out of ports.
 const BACKEND_COUNT: u8 = 64;
 /// A benchmark uses a single backend if it has at most this many established connections.
-const MAX_SINGLE_BACKEND_FLOWS: u32 = 10_000;
+const MAX_FLOWS_WITH_SINGLE_BACKEND: u32 = 10_000;
 /// Source network of the flows, from the benchmarking range (RFC 2544 appendix C.2.2). The XDP
 /// program fills in the lower 16 bits.
 const CLIENT_NETWORK: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
@@ -99,7 +99,7 @@ impl CpuLayout {
 
 /// The traffic that the XDP program generates. It mirrors `enum order` in `wire.c`.
 #[derive(Clone, Copy, Debug)]
-enum GeneratorMode {
+enum TrafficGeneratorMode {
     Idle = 0,
     Handshakes = 1,
     Connections = 2,
@@ -154,7 +154,7 @@ pub enum Forwarder {
 
 impl Forwarder {
     /// Returns all implementations that support `load`, in report order.
-    pub fn all_that_support_traffic_load(load: TrafficLoad) -> Vec<Forwarder> {
+    pub fn forwarders_supporting_load(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
             TrafficLoad::EstablishedConnections(_) => {
                 vec![Forwarder::XdpReflector, Forwarder::TcReflector, Forwarder::Nftables]
@@ -169,7 +169,8 @@ impl Forwarder {
         // Skip the flowtable benchmark if there are many connections. Its entries would fill the
         // conntrack hash table, which all namespaces share, and slow down the plain nftables
         // benchmark.
-        if !matches!(load, TrafficLoad::EstablishedConnections(flows) if flows > MAX_SINGLE_BACKEND_FLOWS) {
+        if !matches!(load, TrafficLoad::EstablishedConnections(flows) if flows > MAX_FLOWS_WITH_SINGLE_BACKEND)
+        {
             paths.push(Forwarder::Flowtable);
         }
         paths.extend([Forwarder::IpvsNat, Forwarder::IpvsDirect]);
@@ -207,8 +208,8 @@ impl Forwarder {
     /// Fails if the network namespaces for the check cannot be created.
     pub fn reason_to_skip(self) -> Result<Option<String>> {
         let check: fn(&Host) -> Result<()> = match self {
-            Forwarder::Flowtable => baselines::check_flowtable,
-            Forwarder::IpvsNat | Forwarder::IpvsDirect => baselines::check_ipvs,
+            Forwarder::Flowtable => baselines::ensure_kernel_supports_flowtables,
+            Forwarder::IpvsNat | Forwarder::IpvsDirect => baselines::ensure_ipvs_is_usable,
             _ => return Ok(None),
         };
         let lab = Lab::build(&topology())?;
@@ -303,21 +304,25 @@ impl XdpGeneratorBenchmark {
             add_queue_per_cpu(balancer)?;
         }
         let backends = match load {
-            TrafficLoad::EstablishedConnections(..=MAX_SINGLE_BACKEND_FLOWS) => vec![BACKEND_ADDRESS],
+            TrafficLoad::EstablishedConnections(..=MAX_FLOWS_WITH_SINGLE_BACKEND) => vec![BACKEND_ADDRESS],
             _ => (0..BACKEND_COUNT).map(|n| Ipv4Addr::new(192, 0, 2, 11 + n).into()).collect(),
         };
         for backend in &backends {
-            balancer.set_neighbour(SEGMENT_NAME, *backend, ends.interface_on_segment(SEGMENT_NAME).mac)?;
+            balancer.set_neighbour(
+                NETWORK_SEGMENT_NAME,
+                *backend,
+                ends.interface_on_segment(NETWORK_SEGMENT_NAME).mac,
+            )?;
         }
         balancer.set_neighbour(
-            SEGMENT_NAME,
+            NETWORK_SEGMENT_NAME,
             GENERATOR_ADDRESS,
-            ends.interface_on_segment(SEGMENT_NAME).mac,
+            ends.interface_on_segment(NETWORK_SEGMENT_NAME).mac,
         )?;
         let payload = if path == Forwarder::Haproxy { 0 } else { TCP_PAYLOAD_LEN };
         let template = header_template(
-            ends.interface_on_segment(SEGMENT_NAME).mac,
-            balancer.interface_on_segment(SEGMENT_NAME).mac,
+            ends.interface_on_segment(NETWORK_SEGMENT_NAME).mac,
+            balancer.interface_on_segment(NETWORK_SEGMENT_NAME).mac,
             payload,
         );
         let mut programs = EbpfLoader::new()
@@ -363,7 +368,7 @@ impl XdpGeneratorBenchmark {
         let lane = match path {
             Forwarder::Haproxy => {
                 attach_xdp(&mut programs, "pass", balancer)?;
-                balancer.add_address(SEGMENT_NAME, VIP.into(), 32)?;
+                balancer.add_address(NETWORK_SEGMENT_NAME, VIP.into(), 32)?;
                 balancer.disable_checksum_offload()?;
                 // Disable TCP timestamps, SACK and window scaling. The simulated clients and
                 // servers do not implement these options, but would appear to accept them because
@@ -403,7 +408,7 @@ impl XdpGeneratorBenchmark {
             }
             Forwarder::IpvsNat | Forwarder::IpvsDirect => {
                 attach_xdp(&mut programs, "pass", balancer)?;
-                balancer.add_address(SEGMENT_NAME, VIP.into(), 32)?;
+                balancer.add_address(NETWORK_SEGMENT_NAME, VIP.into(), 32)?;
                 let method = if path == Forwarder::IpvsNat { "-m" } else { "-g" };
                 baselines::configure_ipvs(balancer, (VIP, SERVICE_PORT).into(), &backends, method)?;
                 None
@@ -441,10 +446,11 @@ impl XdpGeneratorBenchmark {
             TrafficLoad::EstablishedConnections(flows) => {
                 if !self.connections_established {
                     let all = u64::from(flows);
-                    let (received, _) =
-                        self.run_traffic_generator_until(GeneratorMode::Handshakes, 1, |received, took| {
-                            received >= all || took > CONNECTION_SETUP_PHASE_TIMEOUT
-                        })?;
+                    let (received, _) = self.run_traffic_generator_until(
+                        TrafficGeneratorMode::Handshakes,
+                        1,
+                        |received, took| received >= all || took > CONNECTION_SETUP_PHASE_TIMEOUT,
+                    )?;
                     if received < all {
                         bail!(
                             "only {received} of {flows} connections were established in \
@@ -454,9 +460,9 @@ impl XdpGeneratorBenchmark {
                     }
                     self.connections_established = true;
                 }
-                (GeneratorMode::Packets, 0)
+                (TrafficGeneratorMode::Packets, 0)
             }
-            TrafficLoad::NewConnections => (GeneratorMode::Connections, 1),
+            TrafficLoad::NewConnections => (TrafficGeneratorMode::Connections, 1),
         };
         let routed_before = self.flowtable_misses()?;
         let (received, took) = self.run_traffic_generator_until(order, which, |_, took| took >= time)?;
@@ -491,7 +497,7 @@ impl XdpGeneratorBenchmark {
     /// the elapsed time. Returns the final values of these arguments.
     fn run_traffic_generator_until(
         &mut self,
-        order: GeneratorMode,
+        order: TrafficGeneratorMode,
         which: u32,
         done: impl Fn(u64, Duration) -> bool,
     ) -> Result<(u64, Duration)> {
@@ -520,13 +526,13 @@ impl XdpGeneratorBenchmark {
             }
             last = counts;
         };
-        self.set_generator_mode(GeneratorMode::Idle)?;
+        self.set_generator_mode(TrafficGeneratorMode::Idle)?;
         // Let the frames still in flight arrive.
         thread::sleep(POLL_INTERVAL);
         Ok(result)
     }
 
-    fn set_generator_mode(&mut self, order: GeneratorMode) -> Result<()> {
+    fn set_generator_mode(&mut self, order: TrafficGeneratorMode) -> Result<()> {
         let map = self.ebpf_programs.map_mut("order").context("the eBPF object has no map called order")?;
         Ok(Array::try_from(map)?.set(0, order as u32, 0)?)
     }
@@ -587,7 +593,7 @@ fn attach_xdp(programs: &mut Ebpf, name: &str, host: &Host) -> Result<()> {
     let program: &mut Xdp =
         programs.program_mut(name).context("the eBPF object has no such program")?.try_into()?;
     program.load().with_context(|| format!("failed to load the eBPF program {name}"))?;
-    let index = host.interface_on_segment(SEGMENT_NAME).index;
+    let index = host.interface_on_segment(NETWORK_SEGMENT_NAME).index;
     host.run_in_namespace(|| program.attach_to_if_index(index, XdpMode::Driver))
         .with_context(|| format!("failed to attach the eBPF program {name} in {}", host.name()))?;
     Ok(())
@@ -611,7 +617,7 @@ fn topology() -> Topology {
     let host = |name: &str, address, routes| HostSpec {
         name: name.to_owned(),
         links: vec![LinkSpec {
-            segment: SEGMENT_NAME.to_owned(),
+            segment: NETWORK_SEGMENT_NAME.to_owned(),
             interface: "eth0".to_owned(),
             addresses: vec![(address, 24)],
             mtu: None,
@@ -620,7 +626,7 @@ fn topology() -> Topology {
         ..HostSpec::default()
     };
     Topology {
-        direct_cables: vec![SEGMENT_NAME.to_owned()],
+        direct_cables: vec![NETWORK_SEGMENT_NAME.to_owned()],
         hosts: vec![
             host("ends", GENERATOR_ADDRESS, vec![]),
             host("lb", BALANCER_ADDRESS, vec![RouteSpec::default_via(GENERATOR_ADDRESS)]),

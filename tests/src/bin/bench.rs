@@ -104,7 +104,7 @@ fn main() -> ExitCode {
     // `--memory-of`.
     let mut args = std::env::args().skip(1);
     if let (Some("--memory-of"), Some(name)) = (args.next().as_deref(), args.next()) {
-        return match memory::measure_case(&name) {
+        return match memory::run_memory_benchmark(&name) {
             Ok(mib) => {
                 println!("{mib}");
                 ExitCode::SUCCESS
@@ -131,7 +131,7 @@ fn run_selected_benchmarks(options: &Options) -> Result<()> {
         // Short runs skip the large flow counts, because inserting millions of flows is slow.
         let flows = if options.run_count < 5 { &program::FLOW_COUNTS[..2] } else { &program::FLOW_COUNTS };
         let packets = program::packet_count_for_duration(options.round_duration / 4);
-        lines = program::measure_all_modes(flows, options.run_count, packets)?;
+        lines = program::measure_all_forwarding_modes(flows, options.run_count, packets)?;
         lines.extend(return_path::measure_reply_packet_cost(options.run_count, packets)?);
     }
     if options.is_metric_selected(flood::METRIC_PREFIX) {
@@ -147,7 +147,7 @@ fn run_selected_benchmarks(options: &Options) -> Result<()> {
         || options.is_metric_selected(memory::FLOOD_METRIC_PREFIX)
     {
         print_progress("measuring the memory used by flows");
-        lines.extend(memory::measure_all_cases(&std::env::current_exe()?)?);
+        lines.extend(memory::run_all_memory_benchmarks(&std::env::current_exe()?)?);
     }
     if options.is_metric_selected(FORWARDING_PLAN_UPDATE_METRIC)
         || options.is_metric_selected(IDLE_CPU_METRIC)
@@ -304,7 +304,7 @@ fn measure_with_xdp_generator(
     let full = |name: &str| format!("{metric}/{name}");
     let wanted = |path: &Forwarder| options.is_path_selected(metric, &path.name());
     let (mut paths, mut wires) = (Vec::new(), Vec::new());
-    for path in Forwarder::all_that_support_traffic_load(load).into_iter().filter(wanted) {
+    for path in Forwarder::forwarders_supporting_load(load).into_iter().filter(wanted) {
         let name = full(&path.name());
         if let Some(reason) = path.reason_to_skip()? {
             println!("skipping {name}, which \"make vm-bench\" can measure: {reason}");
@@ -315,7 +315,7 @@ fn measure_with_xdp_generator(
         paths.push(path);
         wires.push((name, wire));
     }
-    let rates = measure_setups_alternately(options, metric, load, one, &mut wires)?;
+    let rates = measure_forwarders_in_turn(options, metric, load, one, &mut wires)?;
     let values =
         |name: &str| paths.iter().zip(&rates).find(|(path, _)| path.name() == name).map(|(_, values)| values);
     let mut lines = Vec::new();
@@ -357,7 +357,7 @@ fn measure_cpu_scaling(
                 XdpGeneratorBenchmark::build(path, load, layout).with_context(|| name.clone())?,
             ));
         }
-        let rates = measure_setups_alternately(options, &prefix, load, one, &mut wires)?;
+        let rates = measure_forwarders_in_turn(options, &prefix, load, one, &mut wires)?;
         lines.push(BenchResult::new(single.clone(), unit, &rates[0], None));
         lines.push(BenchResult::new(double, unit, &rates[1], Some((single, rates[0].as_slice()))));
     }
@@ -366,7 +366,7 @@ fn measure_cpu_scaling(
 
 /// Measures the benchmark setups in `wires` in turn, for several rounds. Returns the rates by setup
 /// and round. `one` is the divisor for the reported unit, such as 1e6 for Mpps.
-fn measure_setups_alternately(
+fn measure_forwarders_in_turn(
     options: &Options,
     metric: &str,
     load: TrafficLoad,

@@ -10,9 +10,9 @@ use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::bench::report::describe_machine;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
-use komainu_tests::chaos::komainu::{ClusterSetup, KomainuCluster};
+use komainu_tests::chaos::komainu::{KomainuCluster, TestClusterOptions};
 use komainu_tests::chaos::preload::PreloadLibrary;
-use komainu_tests::chaos::report::{self, BalancerSetupUnderTest, CaseResult};
+use komainu_tests::chaos::report::{self, BalancerVariantUnderTest, CaseResult};
 use komainu_tests::chaos::results_page::render_page;
 use komainu_tests::chaos::{ChaosCase, ClusterType, LongLivedClients, ProductUnderTest, RoundResult};
 use nix::mount::{MsFlags, mount};
@@ -58,7 +58,7 @@ struct Options {
 /// A running cluster under load. Consecutive chaos cases reuse it if they have the same
 /// requirements.
 struct ClusterUnderLoad {
-    requirements: LabRequirements,
+    requirements: TestEnvironmentRequirements,
     // The clients. This field is declared first, so that their connections are closed before the
     // test network is dropped.
     clients: LongLivedClients,
@@ -67,7 +67,7 @@ struct ClusterUnderLoad {
 
 /// The special features that a chaos case needs in its test network (lab).
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct LabRequirements {
+struct TestEnvironmentRequirements {
     needs_size_limited_disks: bool,
     ld_preload_library: Option<PreloadLibrary>,
 }
@@ -107,7 +107,7 @@ fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
         .truncate(options.discard_old_results)
         .open(directory.join("rounds.jsonl"))?;
     let (mut passed, mut failed) = (0, 0);
-    for (subject, advert) in balancer_setups_to_test(options, &binary) {
+    for (subject, advert) in balancer_variants_to_test(options, &binary) {
         // Reuse the lab between cases, because building one takes as long as several rounds.
         let mut bench = None;
         for case in &options.chaos_cases {
@@ -120,9 +120,9 @@ fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
                 continue;
             }
             let begun = Instant::now();
-            let runner = CaseRunner {
+            let runner = ChaosCaseRunner {
                 case: *case,
-                setup_under_test: &subject,
+                balancer_variant: &subject,
                 advert_interval: advert,
                 binary: &binary,
                 options,
@@ -151,15 +151,15 @@ fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
 }
 
 /// Returns every Komainu and keepalived configuration on which the cases run.
-fn balancer_setups_to_test(
+fn balancer_variants_to_test(
     options: &Options,
     binary: &Path,
-) -> Vec<(BalancerSetupUnderTest, Option<AdvertInterval>)> {
+) -> Vec<(BalancerVariantUnderTest, Option<AdvertInterval>)> {
     let commit = current_commit();
     let mut subjects = Vec::new();
     for shape in &options.cluster_types {
         for lane in &options.data_paths {
-            let subject = BalancerSetupUnderTest {
+            let subject = BalancerVariantUnderTest {
                 name: lane.clone(),
                 cluster_type: Some(*shape),
                 timing_profile: options.timing_profile.clone(),
@@ -171,7 +171,7 @@ fn balancer_setups_to_test(
         }
     }
     for advert in &options.keepalived_intervals {
-        let subject = BalancerSetupUnderTest {
+        let subject = BalancerVariantUnderTest {
             name: advert.label(),
             cluster_type: None,
             timing_profile: String::new(),
@@ -185,15 +185,15 @@ fn balancer_setups_to_test(
 }
 
 /// Runs one chaos case on one Komainu or keepalived configuration.
-struct CaseRunner<'a> {
+struct ChaosCaseRunner<'a> {
     case: ChaosCase,
-    setup_under_test: &'a BalancerSetupUnderTest,
+    balancer_variant: &'a BalancerVariantUnderTest,
     advert_interval: Option<AdvertInterval>,
     binary: &'a Path,
     options: &'a Options,
 }
 
-impl CaseRunner<'_> {
+impl ChaosCaseRunner<'_> {
     /// Runs all rounds of the chaos case. The running cluster in `bench` is reused if it meets the
     /// case's requirements. Returns the name of the data path that was used, and each round's
     /// result.
@@ -202,13 +202,13 @@ impl CaseRunner<'_> {
         bench: &mut Option<ClusterUnderLoad>,
         log: &mut fs::File,
     ) -> Result<(Option<String>, Vec<RoundResult>)> {
-        let (case, subject) = (self.case, self.setup_under_test);
+        let (case, subject) = (self.case, self.balancer_variant);
         let preload = match case {
             ChaosCase::SlowDisk | ChaosCase::PowerOffSlowDisks => Some(PreloadLibrary::SlowFsync),
             ChaosCase::ClockSetBack => Some(PreloadLibrary::WallClock),
             _ => None,
         };
-        let needs = LabRequirements {
+        let needs = TestEnvironmentRequirements {
             needs_size_limited_disks: case == ChaosCase::DiskFull && self.advert_interval.is_none(),
             ld_preload_library: preload.filter(|_| self.advert_interval.is_none()),
         };
@@ -263,7 +263,7 @@ impl CaseRunner<'_> {
     }
 
     fn round_failed(&self, round: &RoundResult) -> bool {
-        let Some(shape) = self.setup_under_test.cluster_type else { return !round.wrong.is_empty() };
+        let Some(shape) = self.balancer_variant.cluster_type else { return !round.wrong.is_empty() };
         let bounds = self.case.pass_criteria(shape);
         let two_owners = match bounds.split_brain_limit {
             Some(end) => u128::from(round.two_owners_after_ms) > end.as_millis(),
@@ -273,8 +273,8 @@ impl CaseRunner<'_> {
         !round.wrong.is_empty() || two_owners || broken
     }
 
-    fn build_cluster(&self, needs: LabRequirements) -> Result<ClusterUnderLoad> {
-        let side: Box<dyn ProductUnderTest> = match (self.advert_interval, self.setup_under_test.cluster_type)
+    fn build_cluster(&self, needs: TestEnvironmentRequirements) -> Result<ClusterUnderLoad> {
+        let side: Box<dyn ProductUnderTest> = match (self.advert_interval, self.balancer_variant.cluster_type)
         {
             (Some(advert), _) => Box::new(KeepalivedPair::start(advert)?),
             (None, shape) => {
@@ -282,10 +282,10 @@ impl CaseRunner<'_> {
                     "default" => String::new(),
                     other => format!("[timing]\nprofile = \"{other}\"\n"),
                 };
-                Box::new(KomainuCluster::start(&ClusterSetup {
+                Box::new(KomainuCluster::start(&TestClusterOptions {
                     binary: self.binary.to_owned(),
                     cluster_type: shape.unwrap_or(ClusterType::PairWithWitness),
-                    data_path: self.setup_under_test.name.clone(),
+                    data_path: self.balancer_variant.name.clone(),
                     forwarding_modes: self.options.forwarding_modes.clone(),
                     health_checks_enabled: true,
                     extra_node_config: format!("{profile}{}", self.options.extra_node_config),

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::service::{
-    CASES, CaseCounts, DEBIAN_RELEASES, DebianRelease, ServiceTestCase, enter_private_mount_namespace,
+    CASES, DEBIAN_RELEASES, DebianRelease, PassFailCounts, ServiceTestCase, enter_private_mount_namespace,
     package, run_cases,
 };
 
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs the selected cases. Returns `None` for `--list` and `--help`.
-fn run_selected_cases() -> Result<Option<CaseCounts>> {
+fn run_selected_cases() -> Result<Option<PassFailCounts>> {
     let mut releases: Vec<&DebianRelease> = DEBIAN_RELEASES.iter().collect();
     let mut cases: Vec<&ServiceTestCase> = CASES.iter().collect();
     let mut args = std::env::args().skip(1);
@@ -70,7 +70,7 @@ fn run_selected_cases() -> Result<Option<CaseCounts>> {
     enter_private_mount_namespace().context("failed to create a mount namespace: run this as root")?;
     komainu_lab::clean_up_on_signals();
     let package = package::build_package(&binary)?;
-    let mut all = CaseCounts::default();
+    let mut all = PassFailCounts::default();
     for release in releases {
         let count = run_cases(release, &binary, &package, &cases).with_context(|| release.to_string())?;
         all.passed += count.passed;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::chaos::ClusterType;
-use komainu_tests::chaos::komainu::ClusterSetup;
+use komainu_tests::chaos::komainu::TestClusterOptions;
 use komainu_tests::soak::{IntervalResult, SoakTest};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -85,7 +85,7 @@ fn print_interval_result(number: u32, lap: &IntervalResult) {
 /// Parses the command line. Returns `None` for `--help`.
 fn parse_options() -> Result<Option<SoakTest>> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let setup = ClusterSetup {
+    let setup = TestClusterOptions {
         binary: find_binary_under_test()?,
         cluster_type: ClusterType::PairWithWitness,
         data_path: "auto".to_owned(),

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::find_binary_under_test;
-use komainu_tests::vm::case::VmCase;
+use komainu_tests::vm::case::VmDisruption;
 use komainu_tests::vm::cluster::{DEFAULT_LEASE, VmCluster, VmClusterSetup};
 use komainu_tests::vm::kernel::Kernel;
 use komainu_tests::vm::machine::Accelerator;
 use komainu_tests::vm::report::Report;
-use komainu_tests::vm::round::{BinaryVersion, RoundRunner};
+use komainu_tests::vm::round::{BinaryVersion, VmFailoverRunner};
 use komainu_tests::vm::{bench, speed};
 
 const USAGE: &str = "usage: vm [option VALUE]…   (lists are comma-separated, defaults are in brackets)
@@ -34,7 +34,7 @@ Exit status: 0 if all cases passed, 1 if any failed or could not be run, 2 for i
 const OUTPUT_DIR: &str = "target/vm";
 /// The default lease duration when the VMs run without KVM. It is long because emulated VMs on two
 /// CPUs sometimes stall for 80 ms.
-const EMULATED_LEASE_MS: u64 = 400;
+const LEASE_MS_WITHOUT_KVM: u64 = 400;
 /// The range of accepted lease durations. The heartbeat interval is a quarter of the lease, and the
 /// minimum keeps that interval valid under the `[timing]` rules. The maximum ensures that the lease
 /// expires during a VM pause of a few seconds.
@@ -43,7 +43,7 @@ const LEASE_RANGE_MS: std::ops::RangeInclusive<u64> = 25..=2000;
 #[derive(Debug)]
 struct Options {
     data_paths: Vec<String>,
-    cases: Vec<VmCase>,
+    cases: Vec<VmDisruption>,
     image_dir: Option<PathBuf>,
     rounds_per_case: u32,
     pause_duration: Duration,
@@ -93,7 +93,7 @@ fn run_vm_tests(options: &Options) -> Result<bool> {
     };
     let lease_ms = options.lease_ms.unwrap_or(match accelerator {
         Accelerator::Kvm => DEFAULT_LEASE.as_millis() as u64,
-        Accelerator::Emulation => EMULATED_LEASE_MS,
+        Accelerator::Emulation => LEASE_MS_WITHOUT_KVM,
     });
     let mut report = Report {
         binary: binary.display().to_string(),
@@ -108,7 +108,7 @@ fn run_vm_tests(options: &Options) -> Result<bool> {
         passed: 0,
         failed: 0,
     };
-    let runner = RoundRunner {
+    let runner = VmFailoverRunner {
         pause_duration: options.pause_duration,
         connections_per_mode: options.connection_count,
         lease_duration: Duration::from_millis(lease_ms),
@@ -182,7 +182,7 @@ fn run_vm_tests(options: &Options) -> Result<bool> {
 fn parse_options() -> Result<Option<Options>> {
     let mut options = Options {
         data_paths: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
-        cases: VmCase::ALL.to_vec(),
+        cases: VmDisruption::ALL.to_vec(),
         image_dir: None,
         rounds_per_case: 1,
         pause_duration: Duration::from_secs(5),
@@ -201,8 +201,8 @@ fn parse_options() -> Result<Option<Options>> {
         match arg.as_str() {
             "--lanes" => options.data_paths = parse_list(&arg, &value()?, &["af_packet", "tc", "xdp"])?,
             "--cases" => {
-                let names = parse_list(&arg, &value()?, &VmCase::ALL.map(VmCase::name))?;
-                options.cases = names.iter().filter_map(|name| VmCase::from_name(name)).collect();
+                let names = parse_list(&arg, &value()?, &VmDisruption::ALL.map(VmDisruption::name))?;
+                options.cases = names.iter().filter_map(|name| VmDisruption::from_name(name)).collect();
             }
             "--image" => options.image_dir = Some(value()?.into()),
             "--rounds" => options.rounds_per_case = parse_number_option(&arg, &value()?, 1..=1000)? as u32,
@@ -224,7 +224,7 @@ fn parse_options() -> Result<Option<Options>> {
             "--bench" => options.bench_binary = Some(parse_file_option(&arg, &value()?)?),
             "--json" => options.json = true,
             "--list" => {
-                for case in VmCase::ALL {
+                for case in VmDisruption::ALL {
                     println!("{:<6} {}", case.name(), case.description(options.pause_duration));
                 }
                 return Ok(None);
@@ -238,7 +238,7 @@ fn parse_options() -> Result<Option<Options>> {
     }
     match &options.image_dir {
         Some(_) => options.data_paths = vec!["auto".to_owned()],
-        None => options.cases.retain(|case| *case != VmCase::Upgrade),
+        None => options.cases.retain(|case| *case != VmDisruption::Upgrade),
     }
     if options.cases.is_empty() {
         bail!("the upgrade case needs VMs with the package installed: add --image DIR");

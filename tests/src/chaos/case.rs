@@ -80,7 +80,7 @@ pub struct PassCriteria {
     /// Limit for the longest outage in any round.
     pub max_outage_limit: Option<Duration>,
     /// Limit for the median number of datagrams lost per round.
-    pub median_loss_limit: Option<u64>,
+    pub median_lost_datagrams_limit: Option<u64>,
     /// Whether all established connections must survive.
     pub connections_must_survive: bool,
 }
@@ -259,14 +259,14 @@ impl ChaosCase {
         let live = PassCriteria { connections_must_survive: true, ..PassCriteria::default() };
         let bounds = match self {
             // Failover should be faster after a killed process than after a power failure, because
-            // the crash monitor process notifies the peers (see `outage_targets`). Without that
+            // the crash monitor process notifies the peers (see `target_outage_durations`). Without that
             // notification, both failovers take equally long. The two cases therefore share one
             // limit.
             ChaosCase::KillOwner | ChaosCase::PowerOff => {
                 PassCriteria { median_outage_limit: ms(200), max_outage_limit: ms(350), ..live }
             }
             ChaosCase::Switchover | ChaosCase::KillWitness | ChaosCase::ClockSetBack => {
-                PassCriteria { median_loss_limit: Some(0), ..live }
+                PassCriteria { median_lost_datagrams_limit: Some(0), ..live }
             }
             ChaosCase::KillOwnerAfterBackendChange => ChaosCase::KillOwner.pass_criteria(cluster_type),
             // These outage limits allow for the time until the VIP moves. First, three probes of
@@ -303,7 +303,7 @@ impl ChaosCase {
     /// Returns the target median and maximum outage of a three-node cluster on the data path
     /// `lane`, with the `fast` or the default timing profile. Targets are reported but not
     /// enforced.
-    pub fn outage_targets(self, lane: &str, fast: bool) -> Option<(Duration, Option<Duration>)> {
+    pub fn target_outage_durations(self, lane: &str, fast: bool) -> Option<(Duration, Option<Duration>)> {
         let ms = Duration::from_millis;
         match self {
             ChaosCase::KillOwner => Some((ms(if lane == "af_packet" { 60 } else { 15 }), Some(ms(200)))),
@@ -341,7 +341,7 @@ impl ChaosCase {
 
     /// Returns whether the result differs between the `availability` and `safety` policies of a
     /// pair.
-    pub fn depends_on_pair_policy(self) -> bool {
+    pub fn depends_on_two_node_policy(self) -> bool {
         matches!(
             self,
             ChaosCase::KillOwner

@@ -56,7 +56,7 @@ const EXTRA_SERVICE_PORT: u16 = 8100;
 const MAX_KILL_DELAY_MS: u64 = 60;
 
 /// The state of one round of a case.
-pub struct ChaosCaseRound<'a> {
+pub struct FaultInjectionRound<'a> {
     /// The product under test.
     pub product_under_test: &'a mut dyn ProductUnderTest,
     /// The owner before the fault.
@@ -69,7 +69,7 @@ pub struct ChaosCaseRound<'a> {
     pub udp_stream: &'a UdpStream,
     /// The pools of long-lived TCP connections, one per forwarding mode.
     pub connection_pools: Vec<&'a ConnectionPool>,
-    /// The time at which the fault was injected. Set by [`ChaosCaseRound::run`].
+    /// The time at which the fault was injected. Set by [`FaultInjectionRound::run`].
     pub injected_at: Instant,
     /// The time at which the repair of a network fault started.
     pub repair_started_at: Option<Instant>,
@@ -81,7 +81,7 @@ pub struct ChaosCaseRound<'a> {
     pub non_fatal_observations: Vec<String>,
 }
 
-impl ChaosCaseRound<'_> {
+impl FaultInjectionRound<'_> {
     /// Runs `case`: injects the fault, waits, and repairs it.
     ///
     /// # Errors

@@ -42,7 +42,7 @@ const STANDBY_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The configuration of a cluster under test.
 #[derive(Clone, Debug)]
-pub struct ClusterSetup {
+pub struct TestClusterOptions {
     /// The binary that the nodes run.
     pub binary: PathBuf,
     /// The cluster type.
@@ -78,7 +78,7 @@ impl KomainuCluster {
     ///
     /// # Errors
     /// Fails if any step fails or the cluster does not become healthy.
-    pub fn start(setup: &ClusterSetup) -> Result<KomainuCluster> {
+    pub fn start(setup: &TestClusterOptions) -> Result<KomainuCluster> {
         let inside_backends = if setup.forwarding_modes.iter().any(|m| m == "nat-transparent") {
             BACKENDS_PER_SERVICE + 1
         } else {
@@ -144,13 +144,13 @@ impl KomainuCluster {
     /// cases can add.
     fn config_with_spare_backends(&self, port: Option<u16>) -> ClusterConfigBuilder {
         let health = if self.health_checks_enabled { HEALTH_CHECK_TOML } else { "type = \"none\"\n" };
-        config_for_modes(&self.cluster.lab, &self.forwarding_modes, health, port)
+        config_for_forwarding_modes(&self.cluster.lab, &self.forwarding_modes, health, port)
     }
 }
 
 /// Returns a cluster configuration with a TCP and a UDP service for each forwarding mode in
 /// `modes`. If `port` is given, a service named `extra` is added on that port.
-pub(crate) fn config_for_modes(
+pub(crate) fn config_for_forwarding_modes(
     lab: &Lab,
     modes: &[String],
     health: &str,

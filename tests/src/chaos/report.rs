@@ -133,7 +133,7 @@ pub struct CaseResult {
 
 /// The Komainu or keepalived configuration that a chaos case ran on.
 #[derive(Clone, Debug)]
-pub struct BalancerSetupUnderTest {
+pub struct BalancerVariantUnderTest {
     /// A Komainu data path, or the label of a keepalived setup.
     pub name: String,
     /// The cluster type, or `None` for keepalived.
@@ -153,7 +153,7 @@ impl CaseResult {
     /// Outage limits are enforced only if `timed` is true.
     pub fn new(
         case: ChaosCase,
-        subject: &BalancerSetupUnderTest,
+        subject: &BalancerVariantUnderTest,
         lane: Option<String>,
         rounds: &[RoundResult],
         timed: bool,
@@ -247,7 +247,7 @@ impl CaseResult {
             self.failed_checks
                 .push(format!("the longest outage of {} ms exceeds the limit", self.gap_ms.max));
         }
-        if timed && bounds.median_loss_limit.is_some_and(|b| self.lost_per_round.median > b) {
+        if timed && bounds.median_lost_datagrams_limit.is_some_and(|b| self.lost_per_round.median > b) {
             self.failed_checks.push(format!(
                 "the median loss of {} datagrams exceeds the limit",
                 self.lost_per_round.median
@@ -261,7 +261,7 @@ impl CaseResult {
     }
 
     /// Returns the name of the data path or keepalived setup that the case ran on.
-    pub fn subject_name(&self) -> &str {
+    pub fn data_path_or_keepalived_label(&self) -> &str {
         self.configured_data_path.as_deref().or(self.keepalived_label.as_deref()).unwrap_or("?")
     }
 
@@ -272,12 +272,12 @@ impl CaseResult {
 
     /// Returns whether this result belongs to the chaos case `case` and the tested configuration
     /// `subject`.
-    pub fn matches(&self, case: ChaosCase, subject: &BalancerSetupUnderTest) -> bool {
+    pub fn matches(&self, case: ChaosCase, subject: &BalancerVariantUnderTest) -> bool {
         // If the data path setting was `auto`, the result also matches the name of the data path
         // that was actually selected.
         let names = [
             self.active_data_path.as_deref().filter(|_| self.keepalived_label.is_none()),
-            Some(self.subject_name()),
+            Some(self.data_path_or_keepalived_label()),
         ];
         self.case == case.name()
             && names.contains(&Some(&subject.name))
@@ -292,7 +292,7 @@ impl CaseResult {
             self.keepalived_label.is_some(),
             self.cluster_type(),
             self.timing_profile.clone(),
-            self.subject_name().to_owned(),
+            self.data_path_or_keepalived_label().to_owned(),
         );
         (case, who, self.extra_node_config.clone())
     }
@@ -302,7 +302,7 @@ impl CaseResult {
         format!(
             "{:<20} {:<17} {:<11} {:<7} {:>3} rounds of {:.1} s | gap {}/{}/{} ms, the first {:?} | lost {}/{} | tcp gap {}/{}/{} ms, {} errors | {} of {} connections broke | two owners {} ms, {} ms after",
             self.case,
-            self.subject_name(),
+            self.data_path_or_keepalived_label(),
             self.cluster.as_deref().unwrap_or_default(),
             self.timing_profile.as_deref().unwrap_or_default(),
             self.rounds,
@@ -366,8 +366,8 @@ mod tests {
     use super::*;
     use crate::chaos::round::ConnectionPoolResult;
 
-    fn example_balancer_setup(shape: Option<ClusterType>) -> BalancerSetupUnderTest {
-        BalancerSetupUnderTest {
+    fn example_balancer_variant(shape: Option<ClusterType>) -> BalancerVariantUnderTest {
+        BalancerVariantUnderTest {
             name: if shape.is_some() { "af_packet" } else { "keepalived-100ms" }.to_owned(),
             cluster_type: shape,
             timing_profile: "default".to_owned(),
@@ -377,13 +377,13 @@ mod tests {
         }
     }
 
-    fn checked_result(
+    fn result_checked_against_limits(
         case: ChaosCase,
         shape: Option<ClusterType>,
         rounds: &[RoundResult],
         timed: bool,
     ) -> CaseResult {
-        CaseResult::new(case, &example_balancer_setup(shape), None, rounds, timed)
+        CaseResult::new(case, &example_balancer_variant(shape), None, rounds, timed)
     }
 
     const PAIR_WITH_WITNESS_CLUSTER: Option<ClusterType> = Some(ClusterType::PairWithWitness);
@@ -405,7 +405,8 @@ mod tests {
     #[test]
     fn two_owners_broken_connections_and_long_gaps_fail_a_case() {
         let passed = |rounds: &[RoundResult]| {
-            checked_result(ChaosCase::PowerOff, PAIR_WITH_WITNESS_CLUSTER, rounds, true).passed()
+            result_checked_against_limits(ChaosCase::PowerOff, PAIR_WITH_WITNESS_CLUSTER, rounds, true)
+                .passed()
         };
         assert!(passed(&[sample_round(190, 0, 0)]));
         assert!(!passed(&[sample_round(190, 1, 0)]));
@@ -413,11 +414,16 @@ mod tests {
         assert!(!passed(&[sample_round(201, 0, 0)]));
         assert!(!passed(&[sample_round(9, 0, 0), sample_round(8, 0, 0), sample_round(351, 0, 0)]));
         assert!(
-            checked_result(ChaosCase::PowerOff, PAIR_WITH_WITNESS_CLUSTER, &[sample_round(900, 0, 0)], false)
-                .passed()
+            result_checked_against_limits(
+                ChaosCase::PowerOff,
+                PAIR_WITH_WITNESS_CLUSTER,
+                &[sample_round(900, 0, 0)],
+                false
+            )
+            .passed()
         );
         assert!(
-            checked_result(
+            result_checked_against_limits(
                 ChaosCase::PowerOff,
                 Some(ClusterType::PairWithSafetyPolicy),
                 &[sample_round(900, 0, 0)],
@@ -426,7 +432,10 @@ mod tests {
             .passed()
         );
         // Results for keepalived are reported but not checked against the limits.
-        assert!(checked_result(ChaosCase::PowerOff, None, &[sample_round(5000, 9, 3)], true).passed());
+        assert!(
+            result_checked_against_limits(ChaosCase::PowerOff, None, &[sample_round(5000, 9, 3)], true)
+                .passed()
+        );
     }
 
     #[test]
@@ -439,7 +448,7 @@ mod tests {
             (ChaosCase::OwnerPartitioned, ClusterType::PairWithWitness, 0, false),
             (ChaosCase::OwnerCannotSend, ClusterType::Pair, 0, false),
         ] {
-            let entry = checked_result(case, Some(shape), &[split(after)], true);
+            let entry = result_checked_against_limits(case, Some(shape), &[split(after)], true);
             assert_eq!(entry.passed(), passes, "{case:?} {shape:?} {:?}", entry.failed_checks);
         }
     }
@@ -450,7 +459,12 @@ mod tests {
         for (case, gap) in [(ChaosCase::PowerOff, 1), (ChaosCase::KillOwner, 2), (ChaosCase::PowerOff, 3)] {
             merge_result(
                 &mut all,
-                checked_result(case, PAIR_WITH_WITNESS_CLUSTER, &[sample_round(gap, 0, 0)], true),
+                result_checked_against_limits(
+                    case,
+                    PAIR_WITH_WITNESS_CLUSTER,
+                    &[sample_round(gap, 0, 0)],
+                    true,
+                ),
             );
         }
         let seen: Vec<_> = all.iter().map(|e| (e.case.as_str(), e.gap_ms.max)).collect();
@@ -459,11 +473,16 @@ mod tests {
         // existing result.
         merge_result(
             &mut all,
-            checked_result(ChaosCase::PowerOff, Some(ClusterType::Pair), &[sample_round(4, 0, 0)], true),
+            result_checked_against_limits(
+                ChaosCase::PowerOff,
+                Some(ClusterType::Pair),
+                &[sample_round(4, 0, 0)],
+                true,
+            ),
         );
-        let fast = BalancerSetupUnderTest {
+        let fast = BalancerVariantUnderTest {
             timing_profile: "fast".to_owned(),
-            ..example_balancer_setup(PAIR_WITH_WITNESS_CLUSTER)
+            ..example_balancer_variant(PAIR_WITH_WITNESS_CLUSTER)
         };
         merge_result(
             &mut all,
@@ -473,7 +492,7 @@ mod tests {
         assert_eq!(seen, [2, 3, 5, 4]);
         assert!(
             all[2].matches(ChaosCase::PowerOff, &fast)
-                && !all[2].matches(ChaosCase::PowerOff, &example_balancer_setup(PAIR_WITH_WITNESS_CLUSTER))
+                && !all[2].matches(ChaosCase::PowerOff, &example_balancer_variant(PAIR_WITH_WITNESS_CLUSTER))
         );
         let json = serde_json::to_string(&all).unwrap();
         let back: Vec<CaseResult> = serde_json::from_str(&json).unwrap();

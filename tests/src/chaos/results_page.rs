@@ -71,7 +71,7 @@ fn write_case_section(t: &mut String, case: ChaosCase, entries: &[CaseResult]) {
         let _ =
             write!(t, "Limit for the gap: median {} ms, maximum {} ms.", median.as_millis(), max.as_millis());
         let goal = |lane, fast| {
-            let (median, max) = case.outage_targets(lane, fast)?;
+            let (median, max) = case.target_outage_durations(lane, fast)?;
             let max = max.map_or_else(String::new, |m| format!(", maximum {} ms", m.as_millis()));
             Some(format!("median {} ms{max}", median.as_millis()))
         };
@@ -98,16 +98,16 @@ fn write_case_section(t: &mut String, case: ChaosCase, entries: &[CaseResult]) {
         let _ = writeln!(t, "{}", format_table_row(e));
     }
     for e in of_case.iter().filter(|e| !e.passed()) {
-        let _ = writeln!(t, "\n**Failed, {}:** {}.", setup_label(e), e.failed_checks.join("; "));
+        let _ = writeln!(t, "\n**Failed, {}:** {}.", balancer_variant_label(e), e.failed_checks.join("; "));
     }
-    let missing = setups_without_result(case, &of_case);
+    let missing = untested_balancer_variants(case, &of_case);
     if !missing.is_empty() {
         let _ = writeln!(t, "\nNot measured: {}.", missing.join(", "));
     }
 }
 
 /// Returns the applicable configurations that have no result for this case.
-fn setups_without_result(case: ChaosCase, of_case: &[&CaseResult]) -> Vec<String> {
+fn untested_balancer_variants(case: ChaosCase, of_case: &[&CaseResult]) -> Vec<String> {
     let plain = |e: &&&CaseResult| {
         e.timing_profile.as_deref().is_none_or(|p| p == "default") && e.extra_node_config.is_empty()
     };
@@ -124,7 +124,7 @@ fn setups_without_result(case: ChaosCase, of_case: &[&CaseResult]) -> Vec<String
     }
     for cluster_type in [ClusterType::Pair, ClusterType::PairWithSafetyPolicy] {
         let wanted = case.applies_to_cluster(cluster_type)
-            && (cluster_type == ClusterType::Pair || case.depends_on_pair_policy());
+            && (cluster_type == ClusterType::Pair || case.depends_on_two_node_policy());
         if wanted && results_for_type(cluster_type).next().is_none() {
             missing.push(cluster_type_label(cluster_type).to_owned());
         }
@@ -150,7 +150,7 @@ fn format_table_row(e: &CaseResult) -> String {
     };
     format!(
         "| {} | {} | {} | {} | {}, {} | {} | {} of {} | {} | {}{after} | {} |",
-        setup_label(e),
+        balancer_variant_label(e),
         e.rounds,
         e.first_gap_ms.map_or_else(|| "unknown".to_owned(), d),
         d(e.gap_ms),
@@ -165,24 +165,24 @@ fn format_table_row(e: &CaseResult) -> String {
     )
 }
 
-fn setup_label(e: &CaseResult) -> String {
+fn balancer_variant_label(e: &CaseResult) -> String {
     let (Some(lane), Some(cluster_type)) = (&e.configured_data_path, e.cluster_type()) else {
-        return keepalived_label(e.subject_name());
+        return keepalived_label(e.data_path_or_keepalived_label());
     };
-    let mut setup_label = format!("Komainu, {}, `{lane}`", cluster_type_label(cluster_type));
+    let mut balancer_variant_label = format!("Komainu, {}, `{lane}`", cluster_type_label(cluster_type));
     if let Some(chosen) = e.active_data_path.as_ref().filter(|l| *l != lane) {
-        let _ = write!(setup_label, " (here `{chosen}`)");
+        let _ = write!(balancer_variant_label, " (here `{chosen}`)");
     }
     if let Some(profile) = e.timing_profile.as_ref().filter(|p| *p != "default") {
-        let _ = write!(setup_label, ", `{profile}`");
+        let _ = write!(balancer_variant_label, ", `{profile}`");
     }
     if e.build_profile.as_deref() == Some("debug") {
-        setup_label.push_str(" (debug build)");
+        balancer_variant_label.push_str(" (debug build)");
     }
     if !e.extra_node_config.is_empty() {
-        let _ = write!(setup_label, " (`{}`)", e.extra_node_config.trim().replace('\n', " "));
+        let _ = write!(balancer_variant_label, " (`{}`)", e.extra_node_config.trim().replace('\n', " "));
     }
-    setup_label
+    balancer_variant_label
 }
 
 fn cluster_type_label(cluster_type: ClusterType) -> &'static str {
@@ -204,13 +204,13 @@ fn capitalise_first(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::report::{BalancerSetupUnderTest, merge_result};
+    use super::super::report::{BalancerVariantUnderTest, merge_result};
     use super::super::round::RoundResult;
     use super::*;
 
     #[test]
     fn results_page_lists_missing_measurements() {
-        let subject = BalancerSetupUnderTest {
+        let subject = BalancerVariantUnderTest {
             name: "auto".to_owned(),
             cluster_type: Some(ClusterType::PairWithWitness),
             timing_profile: "default".to_owned(),

@@ -8,12 +8,12 @@ use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::traffic::churn::ChurnClient;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
-use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamReport, UdpStreamSettings};
 use komainu_lab::vip_monitor::{VipClaimLog, VipMonitor};
 use serde::{Deserialize, Serialize};
 
 use super::case::ChaosCase;
-use super::fault::{ChaosCaseRound, RECOVERY_TIMEOUT};
+use super::fault::{FaultInjectionRound, RECOVERY_TIMEOUT};
 use super::product::ProductUnderTest;
 use crate::VIP_PROBE_INTERVAL;
 
@@ -36,7 +36,7 @@ const MAX_RECORDED_OUTAGES: usize = 12;
 /// sent every few milliseconds.
 const VIP_REPLY_SILENCE_THRESHOLD: Duration = Duration::from_millis(30);
 /// Maximum number of ownership periods recorded per round.
-const MAX_OWNERSHIP_PERIODS: usize = 60;
+const MAX_RECORDED_OWNERSHIP_PERIODS: usize = 60;
 
 /// Results for the long-lived connections in one forwarding mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,7 +216,7 @@ impl LongLivedClients {
         }
         let target = product.service_targets().remove(0).address;
         let client = product.lab().host("client").clone();
-        let stream = UdpStream::start(&client, target, StreamSpec::default())?;
+        let stream = UdpStream::start(&client, target, UdpStreamSettings::default())?;
         if !stream.wait_for_replies(WARM_UP_DATAGRAMS, CLUSTER_STATE_WAIT_TIMEOUT) {
             bail!("the client received no replies before the fault: {:?}", stream.report());
         }
@@ -229,7 +229,7 @@ impl LongLivedClients {
             None => None,
         };
         let other = if owner == "lb1" { "lb2" } else { "lb1" }.to_owned();
-        let mut run = ChaosCaseRound {
+        let mut run = FaultInjectionRound {
             product_under_test: product,
             owner_before_fault: owner.clone(),
             other_balancer: other,
@@ -315,7 +315,7 @@ fn wait_for_single_owner(watch: &VipMonitor, vip: IpAddr) -> Result<()> {
     Ok(())
 }
 
-fn longest_outages(stream: &StreamReport, at: Instant) -> Vec<Outage> {
+fn longest_outages(stream: &UdpStreamReport, at: Instant) -> Vec<Outage> {
     let mut gaps = stream.gaps.clone();
     gaps.sort_by_key(|g| std::cmp::Reverse(g.duration));
     gaps.truncate(MAX_RECORDED_OUTAGES);
@@ -337,7 +337,8 @@ fn signed_ms_between(at: Instant, t: Instant) -> i64 {
 }
 
 pub(crate) fn ownership_periods(wire: &VipClaimLog, vip: IpAddr, at: Instant) -> Vec<OwnershipPeriod> {
-    let all = wire.claim_periods(vip, VIP_REPLY_SILENCE_THRESHOLD).into_iter().take(MAX_OWNERSHIP_PERIODS);
+    let all =
+        wire.claim_periods(vip, VIP_REPLY_SILENCE_THRESHOLD).into_iter().take(MAX_RECORDED_OWNERSHIP_PERIODS);
     all.map(|(host, from, to)| OwnershipPeriod {
         host,
         from_ms: signed_ms_between(at, from),

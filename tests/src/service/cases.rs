@@ -10,7 +10,8 @@ use komainu_lab::standard;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
 use super::environment::{
-    CLUSTER_KEY_PATH, MAKE_INSTALL_FILES, NODE_CONFIG_PATH, NODE_NAME, SYSTEMD_DROP_IN_PATH, ServiceTestEnv,
+    CLUSTER_KEY_PATH, FILES_FROM_MAKE_INSTALL, NODE_CONFIG_PATH, NODE_NAME, SYSTEMD_DROP_IN_PATH,
+    ServiceTestEnv,
 };
 use crate::pki::CertificateAuthority;
 use crate::{GROUP_NAME, http_service, vip};
@@ -43,7 +44,7 @@ cases! {
     "the service starts when its interface appears 15 s late" => check_start_before_interface_exists,
     "the service starts automatically after a reboot" => check_start_after_reboot,
     "a new binary takes effect only after a restart" => check_binary_upgrade,
-    "check and status report devices that systemd blocks" => check_blocked_devices,
+    "check and status report devices that systemd blocks" => check_systemd_device_restrictions,
     "check reports an unreadable key, and the service starts once that is fixed" => check_unreadable_key,
     "check reports the unit setting that a custom data_dir needs, and that setting works" => check_custom_data_dir,
     "with an older unit, check and status explain why a slower data path is used" => check_older_unit_file,
@@ -129,7 +130,7 @@ fn check_source_install(test_env: &mut ServiceTestEnv) -> Result<()> {
     test_env.install_from_source()?;
     start_serving(test_env)?;
     let program = running_binary_path(test_env)?;
-    ensure!(program.trim() == MAKE_INSTALL_FILES[0], "{program}");
+    ensure!(program.trim() == FILES_FROM_MAKE_INSTALL[0], "{program}");
     Ok(())
 }
 
@@ -294,7 +295,11 @@ fn check_failover_after_kill(test_env: &mut ServiceTestEnv) -> Result<()> {
     kill_daemon(test_env)?;
     // The monitor process must outlive the daemon, although both are in the same cgroup. The
     // monitor needs this time to notify the peers of the daemon's death.
-    test_env.cluster.wait_for_log_line("lb2", &[crate::DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT)?;
+    test_env.cluster.wait_for_log_line(
+        "lb2",
+        &[crate::PEER_EXITED_LOG_MESSAGE],
+        CLUSTER_STATE_WAIT_TIMEOUT,
+    )?;
     test_env.wait_for_status("lb2 to own the VIPs, and three voters", |s| {
         is_formed(s) && s.owner(GROUP_NAME) == Some("lb2")
     })?;
@@ -303,21 +308,21 @@ fn check_failover_after_kill(test_env: &mut ServiceTestEnv) -> Result<()> {
 
 fn check_start_before_interface_exists(test_env: &mut ServiceTestEnv) -> Result<()> {
     /// How long after the start the interface appears.
-    const INTERFACE_DELAY: Duration = Duration::from_secs(15);
+    const DELAY_UNTIL_INTERFACE_APPEARS: Duration = Duration::from_secs(15);
     // systemd's default limit for starts within 10 s.
-    const DEFAULT_START_LIMIT: u32 = 5;
+    const SYSTEMD_DEFAULT_START_LIMIT_BURST: u32 = 5;
     test_env.cluster.lab.remove_interface(NODE_NAME, SERVICE_SEGMENT)?;
     test_env.container.run_shell("systemctl start --no-block komainu")?;
     let began = Instant::now();
     let tried = wait_for("more restarts than systemd's default limit", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let restarts = test_env.container.service_property("NRestarts").unwrap_or_default();
-        if restarts.parse::<u32>().is_ok_and(|n| n > DEFAULT_START_LIMIT) {
+        if restarts.parse::<u32>().is_ok_and(|n| n > SYSTEMD_DEFAULT_START_LIMIT_BURST) {
             Ok(())
         } else {
             Err(format!("{restarts} restarts"))
         }
     });
-    std::thread::sleep(INTERFACE_DELAY.saturating_sub(began.elapsed()));
+    std::thread::sleep(DELAY_UNTIL_INTERFACE_APPEARS.saturating_sub(began.elapsed()));
     // Restore the interface even after a failure, because the next case needs it.
     test_env.cluster.lab.restore_removed_interface(NODE_NAME, SERVICE_SEGMENT)?;
     tried?;
@@ -347,7 +352,7 @@ fn check_binary_upgrade(test_env: &mut ServiceTestEnv) -> Result<()> {
 /// Regression test: under systemd 247 to 252.6, `ProtectClock=yes` blocked access to /dev/net/tun,
 /// because it implies `DeviceAllow=char-rtc r`. This test puts the `DeviceAllow` line into a
 /// drop-in file.
-fn check_blocked_devices(test_env: &mut ServiceTestEnv) -> Result<()> {
+fn check_systemd_device_restrictions(test_env: &mut ServiceTestEnv) -> Result<()> {
     let allow_only = |lines: &str| -> Result<()> {
         test_env
             .container

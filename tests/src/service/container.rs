@@ -20,7 +20,7 @@ const JOURNAL_LINES: &str = "60";
 
 /// A systemd unit that makes the container resemble a real machine. It makes /sys and the network
 /// sysctls writable, and mounts a bpffs.
-const HOST_MOUNTS_UNIT: &str = "[Unit]
+const WRITABLE_MOUNTS_SYSTEMD_UNIT: &str = "[Unit]
 Description=What a real machine has mounted
 DefaultDependencies=no
 Before=sysinit.target systemd-sysctl.service
@@ -69,7 +69,7 @@ impl Container {
             process: None,
             init_pid: String::new(),
         };
-        machine.write_file("etc/systemd/system/real.service", HOST_MOUNTS_UNIT)?;
+        machine.write_file("etc/systemd/system/real.service", WRITABLE_MOUNTS_SYSTEMD_UNIT)?;
         let wanted = machine.root_dir.join("etc/systemd/system/sysinit.target.wants");
         fs::create_dir_all(&wanted)?;
         symlink("../real.service", wanted.join("real.service"))?;

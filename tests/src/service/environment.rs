@@ -22,7 +22,7 @@ pub const NODE_CONFIG_PATH: &str = "/etc/komainu/node.toml";
 /// Path of the binary installed by the package.
 const BINARY_PATH: &str = "/usr/bin/komainu";
 /// Files that `make install` installs and the package does not.
-pub const MAKE_INSTALL_FILES: [&str; 2] =
+pub const FILES_FROM_MAKE_INSTALL: [&str; 2] =
     ["/usr/local/bin/komainu", "/usr/local/lib/systemd/system/komainu.service"];
 /// Path to which the package is copied in the container.
 const PACKAGE_PATH: &str = "/srv/komainu.deb";
@@ -106,7 +106,7 @@ impl ServiceTestEnv {
             "systemctl stop komainu; systemctl reset-failed komainu 2>/dev/null; systemctl disable -q komainu; \
              rm -rf /var/lib/komainu /srv/komainu /etc/komainu /etc/systemd/system/komainu.service* {}; \
              mkdir -p /etc/komainu; systemctl daemon-reload",
-            MAKE_INSTALL_FILES.join(" ")
+            FILES_FROM_MAKE_INSTALL.join(" ")
         ))?;
         if !self.container.host_path(BINARY_PATH).exists() {
             self.install_package()?;

@@ -33,7 +33,7 @@ pub use root_fs::{DEBIAN_RELEASES, DebianRelease};
 
 /// Numbers of passed and failed cases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CaseCounts {
+pub struct PassFailCounts {
     /// Number of cases that passed.
     pub passed: usize,
     /// Number of cases that failed.
@@ -62,11 +62,11 @@ pub fn run_cases(
     binary: &Path,
     package: &Path,
     cases: &[&ServiceTestCase],
-) -> Result<CaseCounts> {
+) -> Result<PassFailCounts> {
     let began = Instant::now();
     let mut stage = ServiceTestEnv::new(release, binary, package)?;
     println!("{release}: booted after {:.1} s", began.elapsed().as_secs_f32());
-    let mut count = CaseCounts::default();
+    let mut count = PassFailCounts::default();
     for case in cases {
         let began = Instant::now();
         let outcome = stage.reset().and_then(|()| (case.run)(&mut stage));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// A fault or operation that affects a whole VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VmCase {
+pub enum VmDisruption {
     /// The VM is paused, and resumed long after another node has taken over.
     Pause,
     /// The VM is reset.
@@ -16,34 +16,35 @@ pub enum VmCase {
     Upgrade,
 }
 
-impl VmCase {
+impl VmDisruption {
     /// All cases.
-    pub const ALL: [VmCase; 4] = [VmCase::Pause, VmCase::Reset, VmCase::PowerOff, VmCase::Upgrade];
+    pub const ALL: [VmDisruption; 4] =
+        [VmDisruption::Pause, VmDisruption::Reset, VmDisruption::PowerOff, VmDisruption::Upgrade];
 
     /// Returns the case's name on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
-            VmCase::Pause => "stop",
-            VmCase::Reset => "reset",
-            VmCase::PowerOff => "kill",
-            VmCase::Upgrade => "upgrade",
+            VmDisruption::Pause => "stop",
+            VmDisruption::Reset => "reset",
+            VmDisruption::PowerOff => "kill",
+            VmDisruption::Upgrade => "upgrade",
         }
     }
 
     /// Returns the case called `name`.
-    pub fn from_name(name: &str) -> Option<VmCase> {
-        VmCase::ALL.into_iter().find(|case| case.name() == name)
+    pub fn from_name(name: &str) -> Option<VmDisruption> {
+        VmDisruption::ALL.into_iter().find(|case| case.name() == name)
     }
 
     /// Returns a human-readable description. `pause` is how long a VM stays paused.
     pub fn description(self, pause: Duration) -> String {
         match self {
-            VmCase::Pause => {
+            VmDisruption::Pause => {
                 format!("the owner's VM is paused for {} s and resumed", pause.as_secs_f64())
             }
-            VmCase::Reset => "the owner's VM is reset".to_owned(),
-            VmCase::PowerOff => "the owner's VM loses power and is started again".to_owned(),
-            VmCase::Upgrade => "both VMs are upgraded, the standby first".to_owned(),
+            VmDisruption::Reset => "the owner's VM is reset".to_owned(),
+            VmDisruption::PowerOff => "the owner's VM loses power and is started again".to_owned(),
+            VmDisruption::Upgrade => "both VMs are upgraded, the standby first".to_owned(),
         }
     }
 }

@@ -22,7 +22,7 @@ use super::initramfs::{self, KOMAINU_PATH};
 use super::kernel::Kernel;
 use super::machine::{Accelerator, Disk, VirtualMachine, VmFiles};
 use crate::GROUP_NAME;
-use crate::chaos::komainu::{cap_tcp_retransmission_timeout, config_for_modes, port_for_mode};
+use crate::chaos::komainu::{cap_tcp_retransmission_timeout, config_for_forwarding_modes, port_for_mode};
 
 /// The hosts that are virtual machines.
 pub const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
@@ -119,7 +119,7 @@ impl VmCluster {
         self.wait_for_all_voters()?;
         self.cluster.apply_config(
             WITNESS_NODE_NAME,
-            &config_for_modes(self.lab(), &self.forwarding_modes, HEALTH_CHECK_TOML, None),
+            &config_for_forwarding_modes(self.lab(), &self.forwarding_modes, HEALTH_CHECK_TOML, None),
         )?;
         self.wait_until_healthy()?;
         eprintln!("the VIP was served {:.0} s after the VMs were started", began.elapsed().as_secs_f32());

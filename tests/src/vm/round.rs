@@ -8,11 +8,11 @@ use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::wait_for;
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
-use komainu_lab::vip_monitor::{ClaimKind, VipClaimLog, VipMonitor};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
+use komainu_lab::vip_monitor::{VipClaimFrameKind, VipClaimLog, VipMonitor};
 use serde::Serialize;
 
-use super::case::VmCase;
+use super::case::VmDisruption;
 use super::cluster::{BALANCER_NAMES, DEFAULT_LEASE, VmCluster, other_balancer};
 use super::packet_recorder::{ForwardedPacket, PacketRecorder};
 use crate::chaos::round::{ConnectionPoolResult, OwnershipPeriod, ownership_periods};
@@ -137,7 +137,7 @@ pub struct RoundResult {
 
 /// The parameters for running rounds.
 #[derive(Clone, Copy, Debug)]
-pub struct RoundRunner {
+pub struct VmFailoverRunner {
     /// How long a VM stays paused.
     pub pause_duration: Duration,
     /// Long-lived TCP connections in each mode.
@@ -153,14 +153,14 @@ struct FailoverEventTimes {
     resumed_at: Instant,
 }
 
-impl RoundRunner {
+impl VmFailoverRunner {
     /// Runs one round of `case`. Any error is added to [`RoundResult::failed_checks`].
     pub fn run_round(
         &self,
         cluster: &mut VmCluster,
         build: BinaryVersion,
         lane: &str,
-        case: VmCase,
+        case: VmDisruption,
         number: u32,
     ) -> RoundResult {
         let lane = lane.to_owned();
@@ -186,7 +186,7 @@ impl RoundRunner {
     fn run_and_measure_fault(
         &self,
         cluster: &mut VmCluster,
-        case: VmCase,
+        case: VmDisruption,
         round: &mut RoundResult,
     ) -> Result<()> {
         let owner = cluster.wait_until_healthy().context("the cluster was not healthy before the fault")?;
@@ -207,8 +207,8 @@ impl RoundRunner {
         let watch =
             VipMonitor::start(cluster.lab(), &addresses, self.scale_interval_to_lease(VIP_PROBE_INTERVAL))?;
         let recorder = PacketRecorder::start(cluster.lab(), &BALANCER_NAMES, &addresses)?;
-        let spec = StreamSpec::default();
-        let spec = StreamSpec { interval: self.scale_interval_to_lease(spec.interval), ..spec };
+        let spec = UdpStreamSettings::default();
+        let spec = UdpStreamSettings { interval: self.scale_interval_to_lease(spec.interval), ..spec };
         let target =
             cluster.echo_service_addresses_by_mode().first().context("the cluster has no service")?.1;
         let stream = UdpStream::start(&client, target, spec)?;
@@ -256,7 +256,7 @@ impl RoundRunner {
         let since = times.resumed_at.max(times.takeover_at);
         // After a planned handover, the old owner may forward packets for a grace period but must
         // not claim the addresses.
-        let grace = if case == VmCase::Upgrade { DEFAULT_PROFILE_GRACE_PERIOD } else { Duration::ZERO };
+        let grace = if case == VmDisruption::Upgrade { DEFAULT_PROFILE_GRACE_PERIOD } else { Duration::ZERO };
         let forwarded = recorder.packets_sent_since(&owner, since + grace);
         round.stale_traffic = StaleTraffic::new(&wire, &forwarded, &owner, since, self.lease_duration);
         round.reannounced_after_ms = round.stale_traffic.last_reply_at(since).and_then(|last| {
@@ -267,7 +267,7 @@ impl RoundRunner {
             again.map(|claim| (claim.received_at - last).as_millis() as u64)
         });
         let beat = self.lease_duration / HEARTBEATS_PER_LEASE;
-        round.check_limits(if case == VmCase::Pause { beat } else { Duration::ZERO });
+        round.check_limits(if case == VmDisruption::Pause { beat } else { Duration::ZERO });
         whole.map(drop)
     }
 
@@ -275,17 +275,17 @@ impl RoundRunner {
     fn inject_fault(
         &self,
         cluster: &mut VmCluster,
-        case: VmCase,
+        case: VmDisruption,
         owner: &str,
         watch: &VipMonitor,
     ) -> Result<FailoverEventTimes> {
         let successor = other_balancer(owner);
         let mut upgrade = None;
         let fault = match case {
-            VmCase::Pause => cluster.machine(owner).pause()?,
-            VmCase::Reset => cluster.machine(owner).reset()?,
-            VmCase::PowerOff => cluster.machine(owner).kill(),
-            VmCase::Upgrade => {
+            VmDisruption::Pause => cluster.machine(owner).pause()?,
+            VmDisruption::Reset => cluster.machine(owner).reset()?,
+            VmDisruption::PowerOff => cluster.machine(owner).kill(),
+            VmDisruption::Upgrade => {
                 cluster.wait_for_upgrade(&cluster.start_upgrade(successor)?)?;
                 upgrade = Some(cluster.start_upgrade(owner)?);
                 Instant::now()
@@ -302,14 +302,14 @@ impl RoundRunner {
             cluster.wait_for_upgrade(&upgrade)?;
         }
         let resumed = match case {
-            VmCase::Pause => {
+            VmDisruption::Pause => {
                 sleep(self.pause_duration.saturating_sub(fault.elapsed()));
                 cluster.machine(owner).resume()?
             }
             // A reset or an upgrade never pauses the VM, so use the time of the fault as its resume
             // time. After a reset, the VM keeps running in its firmware.
-            VmCase::Reset | VmCase::Upgrade => fault,
-            VmCase::PowerOff => {
+            VmDisruption::Reset | VmDisruption::Upgrade => fault,
+            VmDisruption::PowerOff => {
                 cluster.machine(owner).start()?;
                 fault
             }
@@ -334,7 +334,8 @@ impl StaleTraffic {
         let claims = wire.claims.iter().filter(|c| c.host == owner && c.received_at >= resumed);
         let mut frames: Vec<StaleFrame> = claims
             .map(|c| {
-                let what = if c.kind == ClaimKind::SolicitedReply { "answer" } else { "announcement" };
+                let what =
+                    if c.kind == VipClaimFrameKind::SolicitedReply { "answer" } else { "announcement" };
                 StaleFrame { at_ms: ms(c.received_at), kind: what, address: c.vip }
             })
             .collect();
@@ -430,10 +431,10 @@ mod tests {
             kind,
         };
         let claims = vec![
-            claim("lb1", resumed - Duration::from_millis(1), ClaimKind::SolicitedReply),
-            claim("lb1", after(2), ClaimKind::SolicitedReply),
-            claim("lb2", after(3), ClaimKind::SolicitedReply),
-            claim("lb1", after(60), ClaimKind::GarpRequest),
+            claim("lb1", resumed - Duration::from_millis(1), VipClaimFrameKind::SolicitedReply),
+            claim("lb1", after(2), VipClaimFrameKind::SolicitedReply),
+            claim("lb2", after(3), VipClaimFrameKind::SolicitedReply),
+            claim("lb1", after(60), VipClaimFrameKind::GarpRequest),
         ];
         let wire = VipClaimLog { started_at: resumed, claims };
         let forwarded =

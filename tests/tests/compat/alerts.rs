@@ -8,7 +8,7 @@ use std::time::Duration;
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config};
+use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 use serde_json::Value;
 
 use super::upgrade::binary_for_replication_format;
@@ -87,7 +87,7 @@ fn wait_for_all_pending_alerts(
 #[test]
 fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
     let Some(old) = binary_for_replication_format("5") else { return };
-    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, StandardTopology::default());
     for node in bed.cluster.node_names() {
         bed.cluster.set_node_binary(&node, Some(old.clone()));
     }

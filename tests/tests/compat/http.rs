@@ -9,7 +9,7 @@ use komainu_lab::traffic::http::send_requests;
 use komainu_tests::acme::AcmeServer;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, http_service, standard_web_cluster_config, vip,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, http_service, standard_web_cluster_config, vip,
 };
 
 use super::upgrade::first_release_binary;
@@ -19,7 +19,7 @@ use super::upgrade::first_release_binary;
 #[test]
 fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
     let Some(old) = first_release_binary() else { return };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     bed.cluster.set_node_binary("lb2", Some(old));
     bed.form_cluster(standard_web_cluster_config);
     let authority = AcmeServer::start(bed.client(), std::time::Duration::from_secs(90 * 86_400));

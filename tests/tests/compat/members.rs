@@ -1,7 +1,7 @@
 //! Nodes that were removed from the cluster.
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand};
 
 use super::wait_for_warning;
 
@@ -9,7 +9,7 @@ use super::wait_for_warning;
 /// reported itself as a voter and as the owner.
 #[test]
 fn node_removed_while_down_shows_a_warning_and_can_rejoin() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let gone = bed.wait_for_owner();
     let stays = bed.other_balancer(&gone);
     bed.cluster.sigkill(&gone);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, NodeSpec, wait_for};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{MachineUsage, TestBed, toml_with_extra_service};
+use komainu_tests::{TestBed, TestCpuDemand, toml_with_extra_service};
 
 use super::wait_for_warning;
 
@@ -28,7 +28,7 @@ fn apply_config_changes(bed: &TestBed, node: &str, times: u16) {
 /// Dropping the `TestBed` asserts that two nodes never answered for a VIP at the same time.
 #[test]
 fn node_detects_a_restored_data_directory_and_rejoins() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let standby = bed.other_balancer(&owner);
     let backup = bed.cluster.lab.dir().join("backup");
@@ -68,7 +68,7 @@ fn node_detects_a_restored_data_directory_and_rejoins() {
 #[test]
 fn cloned_node_is_reported_and_neither_votes_nor_owns_a_group() {
     let mut bed = TestBed::new_stopped(
-        MachineUsage::Shared,
+        TestCpuDemand::Shared,
         StandardTopology { balancer_count: 3, ..StandardTopology::default() },
     );
     let peers = |bed: &TestBed, except: &str| -> Vec<(String, u64)> {

@@ -2,7 +2,7 @@
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config, toml_with_extra_service, vip};
+use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config, toml_with_extra_service, vip};
 
 use super::upgrade::{binary_for_replication_format, first_release_binary};
 
@@ -11,7 +11,7 @@ use super::upgrade::{binary_for_replication_format, first_release_binary};
 #[test]
 fn new_setting_is_rejected_until_every_node_is_upgraded() {
     let Some(old) = first_release_binary() else { return };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     bed.cluster.set_node_binary("lb1", Some(old));
     bed.form_cluster(standard_web_cluster_config);
     let known = toml_with_extra_service(&bed.cluster.lab, |_| ());
@@ -44,7 +44,7 @@ fn new_setting_is_rejected_until_every_node_is_upgraded() {
 #[test]
 fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
     let Some(old) = binary_for_replication_format("4") else { return };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     bed.cluster.set_node_binary("lb1", Some(old));
     bed.form_cluster(standard_web_cluster_config);
     let lab = &bed.cluster.lab;

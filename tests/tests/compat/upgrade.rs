@@ -11,7 +11,8 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, tcp_echo_address, toml_with_extra_service,
+    GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config, tcp_echo_address,
+    toml_with_extra_service,
 };
 
 use super::wait_for_warning;
@@ -57,7 +58,7 @@ fn released_binaries() -> Vec<PathBuf> {
 /// Starts a cluster and opens connections through it. The nodes that `is_old` selects run the
 /// binary `old`. Also returns the owner's name.
 fn start_cluster_under_load(old: &Path, is_old: impl Fn(&str) -> bool) -> (TestBed, ConnectionPool, String) {
-    let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Exclusive, StandardTopology::default());
     for node in bed.cluster.node_names() {
         bed.cluster.set_node_binary(&node, is_old(&node).then(|| old.to_owned()));
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::plan::{Mode, Protocol};
-use komainu_tests::offline_data_path::{SegmentFlags, TestDataPath, healthy_backend};
+use komainu_tests::offline_data_path::{TcpSegmentFlags, TestDataPath, healthy_backend};
 
 const EBPF_HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
 const FLOW_COUNT: u32 = 500;
@@ -23,9 +23,10 @@ fn populate_ebpf_flow_cache(hook: Hook, protocol: Protocol) -> (TestDataPath, Ve
     let mut path = TestDataPath::with_protocol(Some(hook), Mode::Nat, protocol, 1 << 14);
     path.install_plan(&[1, 2, 3].map(healthy_backend));
     let begun = (0..FLOW_COUNT).map(|flow| {
-        let (_, first) =
-            path.send_client_segment(flow, SegmentFlags::Syn).expect("the first packet should be forwarded");
-        path.send_backend_reply(&first, SegmentFlags::SynAck).expect("the reply should be forwarded");
+        let (_, first) = path
+            .send_client_segment(flow, TcpSegmentFlags::Syn)
+            .expect("the first packet should be forwarded");
+        path.send_backend_reply(&first, TcpSegmentFlags::SynAck).expect("the reply should be forwarded");
         path.send_next_segment(flow).expect("the next packet should be forwarded");
         path.send_next_segment(flow).expect("the next packet should be forwarded");
         first
@@ -51,7 +52,7 @@ fn cached_packets_keep_the_addresses_and_ports_of_their_flow() {
             let (mut path, begun) = populate_ebpf_flow_cache(hook, protocol);
             for (flow, first) in (0..).zip(&begun) {
                 let (_, next) = path
-                    .send_client_segment(flow, SegmentFlags::Ack)
+                    .send_client_segment(flow, TcpSegmentFlags::Ack)
                     .expect("the next packet should be forwarded");
                 assert_eq!(
                     address_and_port_bytes(&next),
@@ -71,10 +72,10 @@ fn client_that_ignores_a_reset_keeps_its_connection() {
     for hook in EBPF_HOOKS {
         let (mut path, begun) = populate_ebpf_flow_cache(hook, Protocol::Tcp);
         for (flow, first) in (0..).zip(&begun) {
-            path.send_backend_reply(first, SegmentFlags::Rst).expect("the reset should be forwarded");
+            path.send_backend_reply(first, TcpSegmentFlags::Rst).expect("the reset should be forwarded");
             path.send_next_segment(flow).expect("the client's segment after the reset should be forwarded");
         }
-        path.run_timers_after(RESET_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(RESET_FLOW_EXPIRY_WAIT);
         assert_eq!(path.tracked_flow_count(), u64::from(FLOW_COUNT), "{hook:?}");
     }
 }
@@ -84,18 +85,20 @@ fn closed_connection_has_no_flow_cache_entry() {
     for hook in EBPF_HOOKS {
         let (mut path, begun) = populate_ebpf_flow_cache(hook, Protocol::Tcp);
         for (flow, first) in (0..).zip(&begun) {
-            path.send_client_segment(flow, SegmentFlags::Fin).expect("the client's FIN should be forwarded");
-            path.send_backend_reply(first, SegmentFlags::Fin).expect("the backend's FIN should be forwarded");
+            path.send_client_segment(flow, TcpSegmentFlags::Fin)
+                .expect("the client's FIN should be forwarded");
+            path.send_backend_reply(first, TcpSegmentFlags::Fin)
+                .expect("the backend's FIN should be forwarded");
             path.send_next_segment(flow).expect("the last ACK should be forwarded");
         }
         assert_eq!(path.flow_cache_len(), 0, "{hook:?}");
-        path.run_timers_after(RESET_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(RESET_FLOW_EXPIRY_WAIT);
         assert_eq!(
             path.tracked_flow_count(),
             u64::from(FLOW_COUNT),
             "{hook:?}: flows must stay tracked during the backend's TIME_WAIT"
         );
-        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
         assert_eq!((path.tracked_flow_count(), path.flow_table_entry_counts()), (0, (0, 0)), "{hook:?}");
     }
 }
@@ -112,9 +115,9 @@ fn cached_flow_expires_shortly_after_its_idle_timeout() {
                 path.send_next_segment(flow).expect("the next packet should be forwarded");
             }
         }
-        path.run_timers_after(UDP_IDLE_TIMEOUT - Duration::from_millis(100));
+        path.advance_time_and_run_timers(UDP_IDLE_TIMEOUT - Duration::from_millis(100));
         assert_eq!(path.tracked_flow_count(), u64::from(FLOW_COUNT), "{hook:?}: flows expired too early");
-        path.run_timers_after(UDP_IDLE_TIMEOUT + UDP_IDLE_TIMEOUT / 16);
+        path.advance_time_and_run_timers(UDP_IDLE_TIMEOUT + UDP_IDLE_TIMEOUT / 16);
         assert_eq!(
             (path.tracked_flow_count(), path.flow_cache_len()),
             (0, 0),
@@ -135,7 +138,7 @@ fn flows_keep_their_snat_address_when_the_snat_addresses_change() {
             for (flow, first) in (0..).zip(&begun) {
                 for _ in 0..2 {
                     let (_, next) = path
-                        .send_client_segment(flow, SegmentFlags::Ack)
+                        .send_client_segment(flow, TcpSegmentFlags::Ack)
                         .expect("the next packet should be forwarded");
                     assert_eq!(
                         address_and_port_bytes(&next),

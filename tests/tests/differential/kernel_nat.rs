@@ -9,10 +9,10 @@ use std::time::Duration;
 use komainu_packet::engine::FIRST_UPPER_SNAT_PORT;
 use komainu_packet::flow::BackendKey;
 use komainu_packet::lane::kernel::abi::NOBODY;
-use komainu_packet::lane::kernel::flow_table::GrowthStatus;
+use komainu_packet::lane::kernel::flow_table::FlowTableGrowthStatus;
 use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::plan::{Mode, Protocol};
-use komainu_tests::offline_data_path::{FIRST_SNAT_ADDRESS, SegmentFlags, TestDataPath, healthy_backend};
+use komainu_tests::offline_data_path::{FIRST_SNAT_ADDRESS, TcpSegmentFlags, TestDataPath, healthy_backend};
 
 const EBPF_HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
 /// Must match the user-space engine's `MAX_HALF_OPEN`.
@@ -35,18 +35,19 @@ fn udp_data_path(hook: Hook, backends: u8, max_flows: usize) -> TestDataPath {
 /// Opens a connection, exchanges segments and closes it with FINs or an RST. Returns the SYN as the
 /// backend received it.
 fn open_and_close_connection(path: &mut TestDataPath, flow: u32, by_reset: bool) -> Vec<u8> {
-    let (_, syn) = path.send_client_segment(flow, SegmentFlags::Syn).expect("the SYN should be forwarded");
-    path.send_backend_reply(&syn, SegmentFlags::SynAck).expect("the SYN-ACK should be forwarded");
-    for flags in [SegmentFlags::Ack, SegmentFlags::Ack] {
+    let (_, syn) = path.send_client_segment(flow, TcpSegmentFlags::Syn).expect("the SYN should be forwarded");
+    path.send_backend_reply(&syn, TcpSegmentFlags::SynAck).expect("the SYN-ACK should be forwarded");
+    for flags in [TcpSegmentFlags::Ack, TcpSegmentFlags::Ack] {
         path.send_client_segment(flow, flags).expect("the client's segment should be forwarded");
-        path.send_backend_reply(&syn, SegmentFlags::Ack).expect("the backend's segment should be forwarded");
+        path.send_backend_reply(&syn, TcpSegmentFlags::Ack)
+            .expect("the backend's segment should be forwarded");
     }
     if by_reset {
-        path.send_client_segment(flow, SegmentFlags::Rst).expect("the reset should be forwarded");
+        path.send_client_segment(flow, TcpSegmentFlags::Rst).expect("the reset should be forwarded");
     } else {
-        path.send_client_segment(flow, SegmentFlags::Fin).expect("the client's FIN should be forwarded");
-        path.send_backend_reply(&syn, SegmentFlags::Fin).expect("the backend's FIN should be forwarded");
-        path.send_client_segment(flow, SegmentFlags::Ack).expect("the last ACK should be forwarded");
+        path.send_client_segment(flow, TcpSegmentFlags::Fin).expect("the client's FIN should be forwarded");
+        path.send_backend_reply(&syn, TcpSegmentFlags::Fin).expect("the backend's FIN should be forwarded");
+        path.send_client_segment(flow, TcpSegmentFlags::Ack).expect("the last ACK should be forwarded");
     }
     syn
 }
@@ -82,7 +83,7 @@ fn reused_client_port_opens_a_new_connection_immediately() {
         }
         assert_eq!((path.punted_frames(), path.tracked_flow_count()), (0, 500), "{hook:?}");
         assert_eq!(path.new_flow_count(), 1000);
-        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
         assert_eq!((path.tracked_flow_count(), path.flow_table_entry_counts()), (0, (0, 0)), "{hook:?}");
     }
 }
@@ -109,7 +110,7 @@ fn snat_ports_are_unique_and_are_released() {
         let known: BTreeMap<SocketAddr, u32> = bindings.iter().map(|(b, snat)| (*snat, *b)).collect();
         for flow in (0..FLOW_COUNT).step_by(97) {
             let (_, seen) = path
-                .send_client_segment(flow, SegmentFlags::Ack)
+                .send_client_segment(flow, TcpSegmentFlags::Ack)
                 .expect("an established flow should still be forwarded");
             let (address, port) = source_address_and_port(&seen);
             let octets: [u8; 4] = address.try_into().unwrap();
@@ -120,9 +121,9 @@ fn snat_ports_are_unique_and_are_released() {
             );
         }
         for flow in 0..FLOW_COUNT {
-            path.send_client_segment(flow, SegmentFlags::Rst).expect("the reset should be forwarded");
+            path.send_client_segment(flow, TcpSegmentFlags::Rst).expect("the reset should be forwarded");
         }
-        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
         assert_eq!((path.tracked_flow_count(), path.flow_table_entry_counts()), (0, (0, 0)), "{hook:?}");
         let before = path.punted_frames();
         path.connect(0);
@@ -155,7 +156,7 @@ fn no_flow_update_is_lost_while_the_table_grows() {
             }
             for n in (FLOWS_PER_BATCH + step..2 * FLOWS_PER_BATCH).step_by(16) {
                 if ended.insert(n) {
-                    path.send_client_segment(n, SegmentFlags::Rst).expect("the reset should be forwarded");
+                    path.send_client_segment(n, TcpSegmentFlags::Rst).expect("the reset should be forwarded");
                 }
             }
             for _ in 0..150 {
@@ -166,10 +167,10 @@ fn no_flow_update_is_lost_while_the_table_grows() {
             open_and_close_connection(&mut path, 2 * FLOWS_PER_BATCH + step, true);
             if step == 3 {
                 // Expire the closed connections.
-                path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+                path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
             }
             step += 1;
-            if path.step_flow_table_growth() == GrowthStatus::Idle {
+            if path.step_flow_table_growth() == FlowTableGrowthStatus::Idle {
                 break;
             }
         }
@@ -189,12 +190,12 @@ fn no_flow_update_is_lost_while_the_table_grows() {
         }
         // The grown table holds more flows than before.
         path.start_flow_table_growth();
-        while path.step_flow_table_growth() != GrowthStatus::Idle {}
+        while path.step_flow_table_growth() != FlowTableGrowthStatus::Idle {}
         for n in 0..20_000 {
             path.connect(2_000_000 + n);
         }
         assert_eq!(path.punted_frames(), 0, "{hook:?}");
-        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
         let remembered = path.tracked_flow_count() as usize;
         assert_eq!(path.flow_table_entry_counts(), (remembered, remembered), "{hook:?}");
     }
@@ -258,7 +259,7 @@ fn syn_flood_neither_fills_the_maps_nor_blocks_other_clients() {
         assert_eq!(path.punted_frames(), 0);
         let mut others = ESTABLISHED_FLOWS;
         for n in 0..FLOOD_SYNS {
-            path.send_client_segment(1_000_000 + n, SegmentFlags::Syn);
+            path.send_client_segment(1_000_000 + n, TcpSegmentFlags::Syn);
             if n % 1000 == 0 {
                 // A legitimate client connects during the flood.
                 path.connect(2_000_000 + n);
@@ -276,7 +277,7 @@ fn syn_flood_neither_fills_the_maps_nor_blocks_other_clients() {
             path.send_next_segment(flow).expect("an established flow should still be forwarded");
         }
         assert_eq!(path.punted_frames(), before, "{hook:?}: established flows were punted");
-        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
         assert_eq!(path.tracked_flow_count(), u64::from(others), "{hook:?}");
         path.connect(3_000_000);
         assert_eq!(path.punted_frames(), before, "{hook:?}: a new connection was punted after the flood");
@@ -313,14 +314,14 @@ fn ordinary_udp_exchange_never_reaches_user_space() {
         let mut path = udp_data_path(hook, 3, 1 << 14);
         for flow in 0..2000 {
             let (backend, there) = path
-                .send_client_segment(flow, SegmentFlags::Ack)
+                .send_client_segment(flow, TcpSegmentFlags::Ack)
                 .expect("the first request should be forwarded");
             // Send a second datagram before the first reply.
             assert_eq!(path.send_next_segment(flow), Some(backend));
             for _ in 0..2 {
-                path.send_backend_reply(&there, SegmentFlags::Ack).expect("the reply should be forwarded");
+                path.send_backend_reply(&there, TcpSegmentFlags::Ack).expect("the reply should be forwarded");
                 let (again, later) = path
-                    .send_client_segment(flow, SegmentFlags::Ack)
+                    .send_client_segment(flow, TcpSegmentFlags::Ack)
                     .expect("a later request should be forwarded");
                 assert_eq!(
                     (again, source_address_and_port(&later)),
@@ -334,7 +335,7 @@ fn ordinary_udp_exchange_never_reaches_user_space() {
             (path.tracked_flow_count(), path.flow_table_entry_counts(), path.new_flow_count()),
             (2000, (2000, 2000), 2000)
         );
-        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
         assert_eq!((path.tracked_flow_count(), path.flow_table_entry_counts()), (0, (0, 0)), "{hook:?}");
     }
 }
@@ -347,7 +348,7 @@ fn unanswered_udp_flows_can_use_all_snat_ports() {
         const FLOW_COUNT: u32 = 40_000;
         let mut path = udp_data_path(hook, 1, 1 << 17);
         for flow in 0..FLOW_COUNT {
-            path.send_client_segment(flow, SegmentFlags::Ack)
+            path.send_client_segment(flow, TcpSegmentFlags::Ack)
                 .unwrap_or_else(|| panic!("{hook:?}: flow {flow} was dropped"));
         }
         let different: BTreeSet<(u32, SocketAddr)> = path.snat_bindings().into_iter().collect();
@@ -358,7 +359,7 @@ fn unanswered_udp_flows_can_use_all_snat_ports() {
         // space.
         let made = u64::from(FLOW_COUNT) - up;
         assert!(made + 100 > MAX_HALF_OPEN as u64, "{hook:?}: the program created only {made} flows");
-        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        path.advance_time_and_run_timers(CLOSED_FLOW_EXPIRY_WAIT);
         assert_eq!((path.tracked_flow_count(), path.flow_table_entry_counts()), (0, (0, 0)), "{hook:?}");
     }
 }

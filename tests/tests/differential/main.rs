@@ -52,7 +52,7 @@ const DEFAULT_FRAMES_PER_EBPF_HOOK: u64 = 24_000;
 /// and then to lose their backend.
 const FRAMES_PER_SCENARIO: u64 = 400;
 /// Number of frames between forwarding plan changes.
-const FRAMES_PER_PLAN: u64 = 100;
+const FRAMES_PER_FORWARDING_PLAN: u64 = 100;
 
 #[test]
 fn xdp_program_matches_the_user_space_engine() {
@@ -80,8 +80,8 @@ fn compare_ebpf_with_engine(hook: Hook) {
         let mut rng = Rng::new(seed);
         world.begin_scenario(seed, &mut rng);
         for n in 0..FRAMES_PER_SCENARIO {
-            if n % FRAMES_PER_PLAN == 0 {
-                world.change_plan(&mut rng);
+            if n % FRAMES_PER_FORWARDING_PLAN == 0 {
+                world.mutate_and_install_forwarding_plan(&mut rng);
             }
             if rng.one_in_n_chance(50) {
                 world.randomise_vip_group_lease(&mut rng);

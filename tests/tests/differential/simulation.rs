@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use komainu_packet::drops::Reason;
 use komainu_packet::engine::{
-    Engine, EngineConfig, FlowCountHyperLogLog, FrameMut, OffloadedTraffic, Port, Verdict, compile_plan,
+    Engine, EngineConfig, FlowCountHyperLogLog, FrameMut, OffloadedTraffic, Port, Verdict,
+    compile_forwarding_tables,
 };
 use komainu_packet::flow::{BackendKey, FlowKey};
 use komainu_packet::hash;
@@ -24,7 +25,7 @@ use komainu_packet::lease::{Lease, LeaseTable};
 use komainu_packet::plan::{DeadBackendPolicy, ForwardingPlan, Mode, Protocol, Scheduler};
 use komainu_packet::tables::{ForwardingTables, HASH_SEED, Service};
 use komainu_packet::time::BootTime;
-use komainu_packet::wire::{FrameSummary, IpInfo, NetworkLayer, dissect};
+use komainu_packet::wire::{FrameSummary, NetworkLayer, ParsedIpHeaders, dissect};
 
 use crate::build::{self, GROUP_IDS, INSIDE_MAC, ServiceSpec};
 use crate::frames::{self, ForwardedPacket};
@@ -176,7 +177,9 @@ impl Simulation {
         loop {
             let services = 1 + rng.random_below(4);
             self.service_specs = (0..services).map(|n| random_service(rng, n as u8)).collect();
-            if compile_plan(build::build_plan(self.plan_revision, &self.service_specs), None).is_ok() {
+            if compile_forwarding_tables(build::build_plan(self.plan_revision, &self.service_specs), None)
+                .is_ok()
+            {
                 break;
             }
         }
@@ -208,7 +211,7 @@ impl Simulation {
 
     /// Changes backend health, weights or services, and installs the new forwarding plan on both
     /// sides.
-    pub fn change_plan(&mut self, rng: &mut Rng) {
+    pub fn mutate_and_install_forwarding_plan(&mut self, rng: &mut Rng) {
         if self.frame_count > 0 {
             for spec in &mut self.service_specs {
                 mutate_service(rng, spec);
@@ -220,7 +223,9 @@ impl Simulation {
         }
         self.plan_revision += 1;
         let plan = build::build_plan(self.plan_revision, &self.service_specs);
-        let Ok(tables) = compile_plan(plan.clone(), Some(self.slow_path_engine.forwarding_tables())) else {
+        let Ok(tables) =
+            compile_forwarding_tables(plan.clone(), Some(self.slow_path_engine.forwarding_tables()))
+        else {
             return;
         };
         self.plan = plan;
@@ -251,7 +256,7 @@ impl Simulation {
             let config = port_config(port, self.mtus[port as usize]);
             self.maps.set_port(port, config.mac, ifindex, config.mtu, 2000);
         }
-        let facts_before = self.flow_context_for_frame(&frame.bytes);
+        let facts_before = self.flow_state_for_frame(&frame.bytes);
         // Do not send GSO packets to tunnel services. `BPF_PROG_TEST_RUN` cannot set the GSO type,
         // and without it the kernel refuses to encapsulate the packet.
         if matches!(facts_before.mode_and_direction, Some((Mode::Tunnel(_), _))) {
@@ -465,8 +470,8 @@ impl Simulation {
         }
     }
 
-    fn flow_context_for_frame(&self, frame: &[u8]) -> FlowContext {
-        let mut facts = FlowContext::default();
+    fn flow_state_for_frame(&self, frame: &[u8]) -> FlowStateForFrame {
+        let mut facts = FlowStateForFrame::default();
         let Ok(NetworkLayer::Ip(ip)) = dissect(frame).map(|d| d.network_layer) else { return facts };
         let (Some((src_port, dst_port)), Some(protocol)) = (ip.ports(), Protocol::from_number(ip.proto))
         else {
@@ -474,7 +479,7 @@ impl Simulation {
         };
         let tables = self.slow_path_engine.forwarding_tables();
         if let Some(index) = tables.find_service(ip.dst, dst_port, protocol) {
-            self.fill_client_flow_context(
+            self.fill_client_flow_state(
                 &mut facts,
                 tables,
                 index,
@@ -482,10 +487,10 @@ impl Simulation {
                 dst_port,
             );
         } else if tables.address_roles(ip.dst).is_some_and(|o| o.is_snat) {
-            self.fill_snat_reply_context(&mut facts, &ip, src_port, dst_port);
+            self.fill_snat_reply_flow_state(&mut facts, &ip, src_port, dst_port);
         } else if let Some((index, _)) = tables.find_transparent_nat_backend(ip.src, src_port, protocol) {
             let port = tables.services()[usize::from(index)].destination_port_of_response(src_port);
-            self.fill_client_flow_context(&mut facts, tables, index, SocketAddr::new(ip.dst, dst_port), port);
+            self.fill_client_flow_state(&mut facts, tables, index, SocketAddr::new(ip.dst, dst_port), port);
             // If flows are tracked, the eBPF program looks up the client's flow before it forwards
             // a reply.
             facts.must_be_tracked = false;
@@ -494,9 +499,9 @@ impl Simulation {
         facts
     }
 
-    fn fill_client_flow_context(
+    fn fill_client_flow_state(
         &self,
-        facts: &mut FlowContext,
+        facts: &mut FlowStateForFrame,
         tables: &ForwardingTables,
         index: u16,
         client: SocketAddr,
@@ -516,7 +521,7 @@ impl Simulation {
         let closing = offloaded && cell.is_some_and(|c| matches!(c.progress & 7, 2 | 3));
         let hashed = matches!(service.scheduler, Scheduler::Maglev | Scheduler::SourceIp);
         let gone = cell.and_then(|c| self.maps.backend(c.backend)).is_some_and(|b| b.flags != 3);
-        *facts = FlowContext {
+        *facts = FlowStateForFrame {
             mode_and_direction: Some((service.mode, true)),
             is_tracked: trace.is_tracked && cell.is_some(),
             only_updates_last_seen: steady,
@@ -538,7 +543,13 @@ impl Simulation {
         facts.would_create_flow &= facts.ebpf_creates_flows;
     }
 
-    fn fill_snat_reply_context(&self, facts: &mut FlowContext, ip: &IpInfo, src_port: u16, dst_port: u16) {
+    fn fill_snat_reply_flow_state(
+        &self,
+        facts: &mut FlowStateForFrame,
+        ip: &ParsedIpHeaders,
+        src_port: u16,
+        dst_port: u16,
+    ) {
         let name = BackendKey {
             protocol: ip.proto,
             backend_address: ip.src,
@@ -547,7 +558,7 @@ impl Simulation {
             snat_port: dst_port,
         };
         let cell = self.maps.flow_by_reply_tuple(&name);
-        *facts = FlowContext {
+        *facts = FlowStateForFrame {
             mode_and_direction: Some((Mode::Nat, false)),
             is_tracked: cell.is_some(),
             only_updates_last_seen: cell.is_some_and(|c| c.flags & abi::FLOW_STEADY != 0),
@@ -555,7 +566,7 @@ impl Simulation {
             has_dead_backend: false,
             is_offloaded_to_ebpf: cell.is_some_and(|c| c.flags & abi::FLOW_OFFLOADED != 0),
             has_port_range: cell.is_some_and(|c| c.service != abi::NOBODY && c.service >> 16 != 0),
-            ..FlowContext::default()
+            ..FlowStateForFrame::default()
         };
     }
 
@@ -564,7 +575,7 @@ impl Simulation {
         let now = BootTime::now();
         let reference = self.reference_engine.counters(now);
         let maps = &self.maps;
-        let mut slow_path = self.slow_path_engine.counters_with_offloaded(now, |number| {
+        let mut slow_path = self.slow_path_engine.counters_including_ebpf_traffic(now, |number| {
             let t: Traffic = maps.backend_traffic(number);
             let seen = maps.untracked_flow_estimate(number)?;
             Some(OffloadedTraffic {
@@ -725,7 +736,7 @@ enum EbpfAction {
 }
 
 #[derive(Default)]
-struct FlowContext {
+struct FlowStateForFrame {
     /// The service's forwarding mode, and whether the packet is a request to the service.
     mode_and_direction: Option<(Mode, bool)>,
     is_tracked: bool,
@@ -745,7 +756,7 @@ struct FlowContext {
     schedules_per_datagram: bool,
 }
 
-impl FlowContext {
+impl FlowStateForFrame {
     fn to_slow_path_context<'a>(
         &self,
         frame: &'a [u8],

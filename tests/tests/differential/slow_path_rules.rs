@@ -4,7 +4,7 @@
 use komainu_packet::drops::Reason;
 use komainu_packet::engine::Verdict;
 use komainu_packet::lane::kernel::abi::Punt;
-use komainu_packet::wire::{Fragment, IpInfo, NetworkLayer, Transport, dissect};
+use komainu_packet::wire::{Fragment, NetworkLayer, ParsedIpHeaders, Transport, dissect};
 
 /// The context of a frame that the eBPF program passed to the user-space engine.
 pub struct SlowPathFrameContext<'a> {
@@ -105,12 +105,12 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
 }
 
 /// Returns whether the packet has IPv4 options or IPv6 extension headers.
-fn has_ip_options(frame: &[u8], ip: &IpInfo) -> bool {
+fn has_ip_options(frame: &[u8], ip: &ParsedIpHeaders) -> bool {
     let plain = if ip.is_v6() { 40 } else { 20 };
     ip.l4_offset - ip.l3_offset != plain || (ip.is_v6() && frame[ip.l3_offset + 6] != ip.proto)
 }
 
-fn lacks_tcp_control_flags(ip: Option<&IpInfo>) -> bool {
+fn lacks_tcp_control_flags(ip: Option<&ParsedIpHeaders>) -> bool {
     match ip.map(|ip| &ip.transport) {
         Some(Transport::Tcp { flags, .. }) => !flags.fin() && !flags.rst() && !flags.is_initial_syn(),
         _ => true,
@@ -123,7 +123,7 @@ pub fn starts_flow(frame: &[u8]) -> bool {
 }
 
 /// Returns whether the packet is a SYN without RST, or a UDP datagram.
-fn is_syn_or_datagram(ip: Option<&IpInfo>) -> bool {
+fn is_syn_or_datagram(ip: Option<&ParsedIpHeaders>) -> bool {
     match ip.map(|ip| &ip.transport) {
         Some(Transport::Tcp { flags, .. }) => flags.is_initial_syn() && !flags.rst(),
         Some(Transport::Udp { .. }) => true,

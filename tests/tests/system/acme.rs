@@ -12,7 +12,7 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::acme::{AcmeBehaviour, AcmeServer, now_ms};
 use komainu_tests::http_service::curl_from_host;
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -33,7 +33,7 @@ type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 impl AcmeFixture {
     /// Starts a cluster without certificate orders or services.
     fn new() -> AcmeFixture {
-        let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+        let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
         bed.cluster.start_all().unwrap();
         bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let authority = AcmeServer::start(bed.client(), NINETY_DAYS);

@@ -12,7 +12,7 @@ use komainu_lab::Process;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 use serde_json::{Value, json};
 
 const CERTIFICATE_HOST_NAMES: [&str; 2] = ["*.intern.example", "intern.example"];
@@ -128,7 +128,7 @@ fn check_certificate_order_and_renewal(
 
 #[test]
 fn wildcard_is_validated_by_dns_and_renewed_while_one_node_is_down() {
-    let bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let (dir, at) = (bed.cluster.lab.dir().to_owned(), bed.client().ipv4_address(SERVICE_SEGMENT));
     let mut names = Command::new("pebble-challtestsrv");
     let (dns, management) = (format!("{at}:53"), format!("{at}:8055"));
@@ -156,7 +156,7 @@ fn wildcard_is_validated_by_dns_and_renewed_while_one_node_is_down() {
 #[test]
 #[ignore = "needs bind9, which starts a name server when it is installed: make http-test"]
 fn nsupdate_example_completes_dns_challenges_with_bind9() {
-    let bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let (dir, at) = (bed.cluster.lab.dir().to_owned(), bed.client().ipv4_address(SERVICE_SEGMENT));
     let file = |name: &str, text: &str| -> PathBuf {
         let path = dir.join(name);

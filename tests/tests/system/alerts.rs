@@ -12,7 +12,7 @@ use std::time::Duration;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -77,7 +77,7 @@ pub fn start_webhook_receiver(bed: &TestBed, authority: &CertificateAuthority) -
 
 #[test]
 fn failover_alert_is_sent_once_even_if_another_receiver_hangs() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::MostlyIdle);
     let authority = CertificateAuthority::new("the receiver's");
     let messages = start_webhook_receiver(&bed, &authority);
     let trust = bed.cluster.lab.dir().join("receiver.pem");
@@ -175,7 +175,7 @@ fn start_mail_server(bed: &TestBed, node: &str, mails: mpsc::Sender<String>) {
 /// test covers all alerts that the manual lists.
 #[test]
 fn dead_backend_expiring_certificate_and_full_disk_raise_alerts_with_advice() {
-    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, StandardTopology::default());
     let disk = SmallDisk::mount(bed.cluster.data_dir_path("wit"));
     bed.form_cluster(standard_web_cluster_config);
     let authority = CertificateAuthority::new("the receiver's");

@@ -20,7 +20,7 @@ use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::bench::paths::load_nftables_rules;
 use komainu_tests::bird::{self, ROUTED_VIPS};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_health_checks};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, with_tolerant_health_checks};
 use nix::sys::signal::Signal;
 
 /// For each service: its name, forwarding mode, port and the name prefix of its backends.
@@ -80,7 +80,7 @@ impl EcmpFixture {
     /// Starts a cluster with `balancers` active balancers, and prepares a spare balancer that can
     /// join later. Opens `held` long-lived connections per forwarding mode: half before a backend
     /// change and half after it.
-    fn start(machine: MachineUsage, balancers: u8, held: usize) -> EcmpFixture {
+    fn start(machine: TestCpuDemand, balancers: u8, held: usize) -> EcmpFixture {
         let sizes = StandardTopology {
             service_segment_backend_count: 4,
             inside_segment_backend_count: 4,
@@ -316,7 +316,7 @@ impl EcmpFixture {
 /// Connections must survive when one balancer is killed, one joins, and one is stopped.
 #[test]
 fn connections_survive_balancers_joining_and_leaving() {
-    let mut site = EcmpFixture::start(MachineUsage::Exclusive, 3, 120);
+    let mut site = EcmpFixture::start(TestCpuDemand::Exclusive, 3, 120);
     site.assert_connections_survive("the owner is killed", |site| {
         let owner = site.pick_balancer(true);
         site.test_bed.cluster.sigkill(&owner);
@@ -344,7 +344,7 @@ fn number_from_env<N: FromStr>(variable: &str, otherwise: N) -> N {
 #[ignore = "benchmark that takes several minutes"]
 fn thousand_connections_survive_every_kind_of_balancer_failure() {
     let mut site = EcmpFixture::start(
-        MachineUsage::Exclusive,
+        TestCpuDemand::Exclusive,
         number_from_env("KOMAINU_BALANCERS", 4),
         number_from_env("KOMAINU_HELD", 1000),
     );
@@ -386,7 +386,7 @@ fn node_local_random_selection_breaks_connections_when_a_node_leaves() {
         balancer_count: NODE_COUNT,
         ..StandardTopology::default()
     };
-    let bed = TestBed::new_stopped(MachineUsage::Exclusive, sizes);
+    let bed = TestBed::new_stopped(TestCpuDemand::Exclusive, sizes);
     let router = bed.host("router");
     router.set_sysctl("ipv4/fib_multipath_hash_policy", "1").unwrap();
     let servers: Vec<String> =

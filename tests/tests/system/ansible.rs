@@ -4,7 +4,7 @@ use std::process::Command;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_tests::{MachineUsage, TestBed, toml_with_extra_service};
+use komainu_tests::{TestBed, TestCpuDemand, toml_with_extra_service};
 
 const APPLY_PLAYBOOK: &str = include_str!("../../../deploy/examples/ansible-apply.yml");
 const UPDATE_PLAYBOOK: &str = include_str!("../../../deploy/examples/ansible-update-servers.yml");
@@ -28,7 +28,7 @@ fn run_playbook(bed: &TestBed, book: &str, inventory: &str, more: &[&str]) -> St
 #[test]
 #[ignore = "needs ansible-playbook: make ansible-test"]
 fn playbooks_apply_idempotently_and_update_backends_one_at_a_time() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let dir = bed.cluster.lab.dir();
     let revision = || bed.cluster.status("lb1").unwrap().cluster.revision;
     let before = revision();

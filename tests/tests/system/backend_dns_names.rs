@@ -9,7 +9,7 @@ use std::time::Duration;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 use serde_json::Value;
 
 const BACKEND_HOST_NAME: &str = "app.example";
@@ -54,7 +54,7 @@ fn wait_for_backend_address(bed: &TestBed, server: &str, address: IpAddr) {
 #[test]
 fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve() {
     let mut bed = TestBed::new_stopped(
-        MachineUsage::Shared,
+        TestCpuDemand::Shared,
         StandardTopology { service_segment_backend_count: 4, ..StandardTopology::default() },
     );
     let hosts = use_private_hosts_file(&mut bed);

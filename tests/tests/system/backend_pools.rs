@@ -9,19 +9,19 @@ use std::net::TcpStream;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{LONG_LEASE_TIMING, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
+use komainu_tests::{LONG_LEASE_AND_ELECTION_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
 use serde_json::Value;
 
 /// Creates a test bed with long leases, so that a stall of the test machine causes no failover.
-fn stopped_test_bed(service_backends: u8) -> TestBed {
+fn unstarted_long_lease_test_bed(service_backends: u8) -> TestBed {
     let bed = TestBed::new_stopped(
-        MachineUsage::Shared,
+        TestCpuDemand::Shared,
         StandardTopology { service_segment_backend_count: service_backends, ..StandardTopology::default() },
     );
     bed.cluster
         .node_names()
         .iter()
-        .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_TIMING).unwrap());
+        .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_AND_ELECTION_TOML).unwrap());
     bed
 }
 

@@ -7,7 +7,7 @@ use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, standard_web_cluster_config, tcp_echo_address,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, standard_web_cluster_config, tcp_echo_address,
 };
 
 use crate::traffic::{start_forwarding_cluster, start_web_with_lenient_checks};
@@ -20,7 +20,7 @@ const CONNECTION_COUNT: usize = 48;
 /// Starts the standard cluster with longer health check timeouts. On a busy machine a healthy
 /// backend has taken 600 ms to respond.
 fn start_with_long_check_timeouts() -> TestBed {
-    start_forwarding_cluster(MachineUsage::Shared, |lab| {
+    start_forwarding_cluster(TestCpuDemand::Shared, |lab| {
         let mut document = standard_web_cluster_config(lab);
         for service in document.services_mut() {
             let slow = service.health_toml.replace("_ms = 400", "_ms = 1000");
@@ -32,7 +32,7 @@ fn start_with_long_check_timeouts() -> TestBed {
 }
 
 fn dead_backend_gets_no_requests_until_it_recovers() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
     bed.backends.get_mut("be2").unwrap().kill();
     bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
@@ -58,7 +58,7 @@ fn dead_backend_gets_no_requests_until_it_recovers() {
 /// and sent half of all connections to a dead backend.
 #[test]
 fn owner_applies_health_changes_while_its_log_output_is_blocked() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     // Either balancer may become the owner. Each FIFO is opened for reading and writing so that
     // opening it does not block.
     let pipes: Vec<std::fs::File> = ["lb1", "lb2"]
@@ -81,7 +81,7 @@ fn owner_applies_health_changes_while_its_log_output_is_blocked() {
 
 #[test]
 fn backend_that_returns_503_is_down_and_status_shows_the_reason() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     bed.backends["be1"].set_healthy(false);
     bed.cluster.wait_for_backend_health("web", "be1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Wait until the status shows HTTP 503 as the failure reason. Each node shows the result of its
@@ -227,7 +227,7 @@ fn drain_exits_with_status_3_if_its_deadline_closes_connections() {
 }
 
 fn backend_with_weight_0_or_disabled_gets_no_new_connections() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     bed.cluster.cli_expect_success("lb2", &["backend", "weight", "web/be1", "0"]).unwrap();
     let without = |backend: &str, also: &str| {
         wait_for(&format!("no request to go to {backend}"), CLUSTER_STATE_WAIT_TIMEOUT, || {

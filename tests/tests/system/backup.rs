@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 
 fn run_backup_command(bed: &TestBed, node: &str, args: &[&str]) -> CliOutput {
     let all: Vec<&str> = ["backup"].iter().chain(args).copied().collect();
@@ -12,7 +12,7 @@ fn run_backup_command(bed: &TestBed, node: &str, args: &[&str]) -> CliOutput {
 
 #[test]
 fn cluster_is_restored_from_one_encrypted_backup_file() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let dir = bed.cluster.lab.dir().to_owned();
     let path = |name: &str| dir.join(name).display().to_string();
     let (file, passphrase, wrong) = (path("site.backup"), path("passphrase"), path("wrong"));

@@ -7,7 +7,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Sta
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, standard_web_cluster_config, tcp_echo_address,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, standard_web_cluster_config, tcp_echo_address,
 };
 use serde_json::Value;
 
@@ -84,7 +84,7 @@ fn config_with_lenient_checks(lab: &Lab) -> ClusterConfigBuilder {
 
 #[test]
 fn slow_start_gives_a_recovered_backend_a_growing_share() {
-    let mut bed = start_forwarding_cluster(MachineUsage::MostlyIdle, config_with_lenient_checks);
+    let mut bed = start_forwarding_cluster(TestCpuDemand::MostlyIdle, config_with_lenient_checks);
     let mut document = config_with_lenient_checks(&bed.cluster.lab);
     document.services_mut().iter_mut().for_each(|service| service.extra_toml += SLOW_START_SETTING);
     bed.cluster.apply_config("lb2", &document).unwrap();

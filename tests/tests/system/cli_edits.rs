@@ -7,7 +7,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::addr;
 use komainu_lab::traffic::http::send_requests;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
 use serde_json::{Value, json};
 
 type TestCaseFn = fn(&TestBed);
@@ -44,7 +44,7 @@ fn wait_until_served(bed: &TestBed, port: u16) {
 
 #[test]
 fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     bed.cluster.start_all().unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let (vip, snat) = (vip(0), addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0]);
@@ -72,7 +72,7 @@ fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
 
 #[test]
 fn cli_edits_and_shows_individual_service_settings() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let checks: [(&str, TestCaseFn); 8] = [
         ("set and unset", set_and_unset_change_only_the_named_keys),
         ("invalid edits", invalid_edits_name_the_key_and_change_nothing),

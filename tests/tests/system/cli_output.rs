@@ -1,13 +1,13 @@
 //! Command output: every command reports what it did, and shows no stale information.
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand};
 
 use crate::cluster::start_with_lenient_health_checks;
 
 #[test]
 fn backend_commands_print_the_new_state_deadline_and_revision() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
     for (args, text) in [
         (&["backend", "disable", "web/be1"][..], "web/be1: disabled, revision R\n"),
@@ -36,7 +36,7 @@ fn backend_commands_print_the_new_state_deadline_and_revision() {
 /// not move.
 #[test]
 fn switchover_to_the_current_owner_is_reported_and_logs_no_event() {
-    let bed = start_with_lenient_health_checks(MachineUsage::Shared);
+    let bed = start_with_lenient_health_checks(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let events =
         || bed.cluster.cli_expect_success("wit", &["events", "--json"]).unwrap().stdout.lines().count();
@@ -49,7 +49,7 @@ fn switchover_to_the_current_owner_is_reported_and_logs_no_event() {
 /// Regression test: a dead node was still shown as eligible.
 #[test]
 fn eligibility_of_a_dead_node_is_shown_as_unknown() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let row = |bed: &TestBed| {
         let list = bed.cluster.cli_expect_success("wit", &["node", "list"]).unwrap().stdout;
@@ -76,7 +76,7 @@ fn eligibility_of_a_dead_node_is_shown_as_unknown() {
 /// explained the situation.
 #[test]
 fn node_removed_while_down_is_reported_on_both_sides_and_can_rejoin() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let gone = bed.wait_for_owner();
     let (id, address) =
         (if gone == "lb1" { "1" } else { "2" }, bed.cluster.cluster_address(&gone).to_string());

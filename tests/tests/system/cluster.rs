@@ -11,7 +11,7 @@ use komainu_lab::traffic::http::send_requests;
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestRunPermit,
+    GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, TestRunPermit,
     VIP_PROBE_INTERVAL, configured_data_path, http_address, standard_web_cluster_config, vip,
     with_tolerant_health_checks,
 };
@@ -28,7 +28,7 @@ pub fn web_config_with_lenient_checks(lab: &Lab) -> ClusterConfigBuilder {
 }
 
 /// Starts a cluster whose health checks tolerate a busy test machine ([`web_config_with_lenient_checks`]).
-pub fn start_with_lenient_health_checks(machine: MachineUsage) -> TestBed {
+pub fn start_with_lenient_health_checks(machine: TestCpuDemand) -> TestBed {
     TestBed::start(machine, StandardTopology::default(), web_config_with_lenient_checks)
 }
 
@@ -46,7 +46,7 @@ fn export_config(bed: &TestBed, name: &str) -> String {
 
 #[test]
 fn configuration_survives_a_restart_of_the_whole_cluster() {
-    let mut bed = start_with_lenient_health_checks(MachineUsage::Shared);
+    let mut bed = start_with_lenient_health_checks(TestCpuDemand::Shared);
     bed.cluster.cli_expect_success("lb1", &["backend", "drain", "web/be2"]).unwrap();
     let before = export_config(&bed, "lb1");
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
@@ -84,7 +84,7 @@ fn configuration_survives_a_restart_of_the_whole_cluster() {
 
 #[test]
 fn killing_nodes_during_writes_loses_no_acknowledged_change() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let acknowledged = AtomicU32::new(0);
     let tried = AtomicU32::new(0);
     let stop = AtomicBool::new(false);
@@ -161,7 +161,7 @@ fn weight_of_be1(bed: &TestBed, name: &str) -> u32 {
 #[test]
 fn single_node_serves_and_keeps_its_configuration_across_a_restart() {
     let alone = StandardTopology { balancer_count: 1, has_witness: false, ..StandardTopology::default() };
-    let mut bed = TestBed::start(MachineUsage::Shared, alone, web_config_with_lenient_checks);
+    let mut bed = TestBed::start(TestCpuDemand::Shared, alone, web_config_with_lenient_checks);
     wait_until_all_backends_serve(&bed);
     for _ in 0..2 {
         let status = bed.cluster.status("lb1").unwrap();
@@ -200,7 +200,7 @@ impl Drop for SmallDisk {
 #[test]
 fn full_disk_is_reported_by_the_failed_command_and_by_komainu_check() {
     let alone = StandardTopology { balancer_count: 1, has_witness: false, ..StandardTopology::default() };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, alone);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, alone);
     let disk = SmallDisk::mount(bed.cluster.data_dir_path("lb1"));
     bed.form_cluster(standard_web_cluster_config);
     let mut filler = std::fs::File::create(disk.0.join("filler")).unwrap();
@@ -229,7 +229,7 @@ fn full_disk_is_reported_by_the_failed_command_and_by_komainu_check() {
 
 #[test]
 fn every_node_accepts_queries_and_changes() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for (i, name) in ["lb1", "lb2", "wit"].into_iter().enumerate() {
         let weight = (i + 2).to_string();
         bed.cluster.cli_expect_success(name, &["backend", "weight", "web/be1", &weight]).unwrap();
@@ -273,7 +273,7 @@ fn every_node_accepts_queries_and_changes() {
 
 #[test]
 fn trace_predicts_the_backend_of_a_flow() {
-    let bed = start_with_lenient_health_checks(MachineUsage::Shared);
+    let bed = start_with_lenient_health_checks(TestCpuDemand::Shared);
     wait_until_all_backends_serve(&bed);
     let target = http_address(0);
     for _ in 0..10 {
@@ -313,7 +313,7 @@ fn trace_predicts_the_backend_of_a_flow() {
 #[test]
 fn nodes_leave_and_join_while_the_others_serve() {
     let three = StandardTopology { balancer_count: 3, has_witness: true, ..StandardTopology::default() };
-    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
+    let _permit = TestRunPermit::acquire(TestCpuDemand::Shared);
     let lab = Lab::build(&three.topology()).unwrap();
     let _servers = standard::start_backend_servers(&lab).unwrap();
     let watch = VipMonitor::start(&lab, &[vip(0), vip(1)], VIP_PROBE_INTERVAL).unwrap();
@@ -343,7 +343,7 @@ fn nodes_leave_and_join_while_the_others_serve() {
     let stream = komainu_lab::traffic::stream::UdpStream::start(
         cluster.lab.host("client"),
         komainu_tests::udp_echo_address(0),
-        komainu_lab::traffic::stream::StreamSpec::default(),
+        komainu_lab::traffic::stream::UdpStreamSettings::default(),
     )
     .unwrap();
     assert!(stream.wait_for_replies(200, CLUSTER_STATE_WAIT_TIMEOUT));
@@ -399,7 +399,7 @@ fn nodes_leave_and_join_while_the_others_serve() {
 
 #[test]
 fn node_that_lost_its_disk_rejoins_as_a_new_member() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let victim = bed.other_balancer(&owner);
     bed.cluster.sigkill(&victim);
@@ -415,7 +415,7 @@ fn node_that_lost_its_disk_rejoins_as_a_new_member() {
 
 #[test]
 fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
     let stream = bed.start_udp_stream();

@@ -9,10 +9,10 @@ use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, download, get, send_requests, upload};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::{Host, Lab};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, configured_data_path,
+    GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, configured_data_path,
     http_address, standard_web_cluster_config, tcp_echo_address, udp_echo_address, vip,
 };
 
@@ -59,7 +59,7 @@ fn config_with_backends_on_balancers(lab: &Lab) -> ClusterConfigBuilder {
 }
 
 /// Starts a cluster whose balancers also run backends.
-fn start_cluster(machine: MachineUsage) -> TestBed {
+fn start_cluster(machine: TestCpuDemand) -> TestBed {
     let mut bed = TestBed::new_stopped(
         machine,
         StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() },
@@ -102,7 +102,7 @@ fn assert_all_clients_reach_all_backends(bed: &TestBed, when: &str) {
             assert_eq!(counts.failed, 0, "{what}: {counts:?}");
             assert!(counts.per_backend.keys().eq(BACKEND_NAMES), "{what}: {counts:?}");
 
-            let spec = StreamSpec { flow_count: UDP_FLOW_COUNT, ..StreamSpec::default() };
+            let spec = UdpStreamSettings { flow_count: UDP_FLOW_COUNT, ..UdpStreamSettings::default() };
             let stream = UdpStream::start(host, udp_echo_address(family), spec).unwrap();
             assert!(
                 stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
@@ -214,7 +214,7 @@ fn assert_no_reverse_path_drops(bed: &TestBed, when: &str) {
 }
 
 fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
-    let mut bed = start_cluster(MachineUsage::Exclusive);
+    let mut bed = start_cluster(TestCpuDemand::Exclusive);
     let first = bed.wait_for_owner();
     assert_all_clients_reach_all_backends(&bed, "initially");
 
@@ -235,7 +235,7 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
     assert_only_unsynchronised_requests_failed(requests, killed);
     assert_all_clients_reach_all_backends(&bed, "after a kill");
     assert_eq!(
-        list_host_device_and_vip_routes(bed.host(&second)),
+        list_local_access_kernel_state(bed.host(&second)),
         Vec::<String>::new(),
         "the killed daemon left kernel state behind"
     );
@@ -249,7 +249,7 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
     // A balancer that no longer owns the VIP must have no local route to it. It reaches the VIP
     // over the network like any other host.
     let left = || {
-        list_host_device_and_vip_routes(bed.host(&first))
+        list_local_access_kernel_state(bed.host(&first))
             .into_iter()
             .filter(|t| !t.starts_with("device"))
             .collect::<Vec<_>>()
@@ -263,7 +263,7 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
 
 /// Lists the kernel state that connects the balancer's own network stack to the data path: the
 /// `kmhost` device and the routes to VIPs.
-fn list_host_device_and_vip_routes(host: &Host) -> Vec<String> {
+fn list_local_access_kernel_state(host: &Host) -> Vec<String> {
     host.run_in_namespace(|| {
         let all = nix::net::if_::if_nameindex().unwrap();
         let names = all.iter().map(|i| i.name().to_string_lossy().into_owned());
@@ -280,7 +280,7 @@ fn list_host_device_and_vip_routes(host: &Host) -> Vec<String> {
 }
 
 fn large_transfers_to_and_from_a_balancer_arrive_intact() {
-    let bed = start_cluster(MachineUsage::Shared);
+    let bed = start_cluster(TestCpuDemand::Shared);
     for family in [0, 1] {
         wait_for_backends(bed.client(), http_address(family), BACKEND_NAMES.len());
     }
@@ -346,7 +346,7 @@ komainu_tests::system_on_every_lane!(
 #[test]
 fn backend_on_a_balancer_is_rejected_in_dsr_and_transparent_nat() {
     let bed = TestBed::start(
-        MachineUsage::Shared,
+        TestCpuDemand::Shared,
         BACKEND_NETWORK_AND_ROUTER_TOPOLOGY,
         standard_web_cluster_config,
     );
@@ -366,7 +366,7 @@ fn backend_on_a_balancer_is_rejected_in_dsr_and_transparent_nat() {
 
 #[test]
 fn trace_reports_a_backend_on_the_balancer_itself() {
-    let bed = start_cluster(MachineUsage::Shared);
+    let bed = start_cluster(TestCpuDemand::Shared);
     wait_for_backends(bed.client(), http_address(0), BACKEND_NAMES.len());
     let owner = bed.wait_for_owner();
     let traces = (40_000..40_100).map(|port| {

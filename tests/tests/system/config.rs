@@ -13,7 +13,7 @@ use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::{PingerReport, Pingers};
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, TestRunPermit, http_address, standard_web_cluster_config,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, TestRunPermit, http_address, standard_web_cluster_config,
     tcp_echo_address, toml_with_extra_service, vip,
 };
 
@@ -61,7 +61,7 @@ const INVALID_SERVICES: &[(&str, ServiceEditFn, &[&str])] = &[
 /// the change.
 #[test]
 fn changed_sorry_page_is_applied_even_if_its_length_is_the_same() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let page = |text: &str| {
         toml_with_extra_service(&bed.cluster.lab, |s| {
             (s.mode, s.protocol) = ("http", "tcp");
@@ -91,7 +91,7 @@ fn forwarding_mode_and_ports_can_change_in_one_apply() {
     let steps =
         [(8081, "nat", BACKEND_HTTP_PORT), (HTTP_PORT, "dsr", HTTP_PORT), (8082, "nat", BACKEND_HTTP_PORT)];
     let bed =
-        TestBed::start(MachineUsage::Shared, StandardTopology::default(), |lab| document(lab, steps[0]));
+        TestBed::start(TestCpuDemand::Shared, StandardTopology::default(), |lab| document(lab, steps[0]));
     for step in steps {
         bed.cluster.apply_config("lb1", &document(&bed.cluster.lab, step)).unwrap();
         wait_for(
@@ -112,7 +112,7 @@ fn forwarding_mode_and_ports_can_change_in_one_apply() {
 
 #[test]
 fn invalid_configuration_is_rejected_with_the_field_name_and_changes_nothing() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let before = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
     let refused = |what: &str, toml: &str, words: &[&str]| {
@@ -188,7 +188,7 @@ fn write_lab_file(bed: &TestBed, name: &str, text: &str) -> String {
 #[test]
 fn apply_warns_exactly_when_a_change_closes_connections() {
     const COMMON_BACKEND_NAME_PREFIX: &str = "be";
-    let bed = start_with_lenient_health_checks(MachineUsage::Shared);
+    let bed = start_with_lenient_health_checks(TestCpuDemand::Shared);
     let lab = &bed.cluster.lab;
     let edited = |edit: fn(&mut Service)| {
         let mut document = web_config_with_lenient_checks(lab);
@@ -256,7 +256,7 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
 /// was also no warning when a host was later given the address of a VIP.
 #[test]
 fn address_of_a_node_is_rejected_as_a_vip() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let base = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let (own, peer) =
         (bed.host("lb1").ipv4_address(SERVICE_SEGMENT), bed.cluster.cluster_address("lb2").ip());
@@ -301,7 +301,7 @@ fn address_of_a_node_is_rejected_as_a_vip() {
 
 #[test]
 fn rejected_commands_exit_with_1_and_usage_errors_with_2() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for (args, word) in [
         (&["backend", "drain", "web/nobody"][..], "nobody"),
         (&["backend", "weight", "nothing/be1", "3"], "nothing"),
@@ -325,7 +325,7 @@ fn rejected_commands_exit_with_1_and_usage_errors_with_2() {
 
 #[test]
 fn check_and_run_commands_reject_an_invalid_node_file() {
-    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
+    let _permit = TestRunPermit::acquire(TestCpuDemand::Shared);
     let lab = Lab::build(
         &StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() }.topology(),
     )

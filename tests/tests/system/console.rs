@@ -18,7 +18,7 @@ use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::{Lab, standard};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, http_service, standard_web_cluster_config, vip};
+use komainu_tests::{TestBed, TestCpuDemand, http_service, standard_web_cluster_config, vip};
 
 use crate::acme_dns::start_pebble;
 use crate::alerts::{self, start_webhook_receiver};
@@ -32,7 +32,7 @@ const FAILING_RECEIVER_PORT: u16 = 9000;
 const POSTGRESQL_START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Starts a cluster whose balancers serve the console, with one user per role and no configuration.
-fn start_cluster(machine: MachineUsage, more: &str) -> TestBed {
+fn start_cluster(machine: TestCpuDemand, more: &str) -> TestBed {
     let mut bed = TestBed::new_stopped(machine, StandardTopology::default());
     for node in bed.cluster.node_names() {
         let listen = match node.as_str() {
@@ -105,7 +105,7 @@ fn start_failing_receiver(bed: &TestBed, node: &str) {
 #[test]
 #[ignore = "needs a browser: make console-test"]
 fn common_console_tasks_work_in_a_browser() {
-    let mut bed = start_cluster(MachineUsage::Shared, "");
+    let mut bed = start_cluster(TestCpuDemand::Shared, "");
     let authority = CertificateAuthority::new("Example CA");
     let file = |name: &str, text: &str| {
         let path = bed.cluster.lab.dir().join(name);
@@ -143,7 +143,7 @@ fn common_console_tasks_work_in_a_browser() {
 }
 
 /// Returns a command that runs its arguments in `directory`, with the packaged servers installed.
-fn packaged_servers_command(directory: &Path) -> Command {
+fn command_with_server_packages_installed(directory: &Path) -> Command {
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/servers/enter.sh"));
     command.arg(directory);
     command
@@ -154,7 +154,7 @@ fn start_postgresql(bed: &TestBed, directory: &Path) -> Process {
     // The server runs as its own user, who must be able to enter the directory.
     std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o755)).unwrap();
     CertificateAuthority::new("Example CA").issue("db.example", "db.example").write(directory, "server");
-    let mut command = packaged_servers_command(directory);
+    let mut command = command_with_server_packages_installed(directory);
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/protocol_checks/postgresql.sh"));
     let server =
         bed.host("be1").start_process("postgresql", command, &directory.join("postgresql.log")).unwrap();
@@ -173,7 +173,7 @@ fn query_through_vip(bed: &TestBed, directory: &Path, sql: &str) -> String {
     let psql =
         r#"PATH=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1); psql -XAt -d "$1" -c "$2""#;
     let server = format!("host={} user=trusted dbname=postgres connect_timeout=30", vip(0));
-    let mut command = packaged_servers_command(directory);
+    let mut command = command_with_server_packages_installed(directory);
     command.args(["sh", "-c", psql, "sh", &server, sql]);
     let output = bed.client().run_in_namespace(|| command.output().unwrap());
     assert!(output.status.success(), "{output:?}");
@@ -183,7 +183,7 @@ fn query_through_vip(bed: &TestBed, directory: &Path, sql: &str) -> String {
 #[test]
 #[ignore = "needs a browser: make console-test"]
 fn site_is_set_up_from_an_empty_cluster_with_forms_only() {
-    let bed = start_cluster(MachineUsage::Shared, "");
+    let bed = start_cluster(TestCpuDemand::Shared, "");
     let (dir, client) = (bed.cluster.lab.dir(), bed.client().ipv4_address(SERVICE_SEGMENT));
     // Pebble resolves every host name to the VIP.
     let mut dns = Command::new("pebble-challtestsrv");
@@ -211,7 +211,7 @@ fn site_is_set_up_from_an_empty_cluster_with_forms_only() {
 #[test]
 #[ignore = "needs Node.js: make console-test"]
 fn five_hundred_open_console_pages_cause_no_failover() {
-    let mut bed = start_cluster(MachineUsage::Exclusive, "[timing]\nprofile = \"fast\"\n");
+    let mut bed = start_cluster(TestCpuDemand::Exclusive, "[timing]\nprofile = \"fast\"\n");
     let owner = bed.form_cluster(standard_web_cluster_config);
     let epoch = bed.cluster.status(&owner).unwrap().groups[0].epoch;
     let stream = bed.start_udp_stream();
@@ -235,7 +235,7 @@ fn five_hundred_open_console_pages_cause_no_failover() {
 fn two_thousand_services_are_shown_within_a_second() {
     const SERVICE_COUNT: u16 = 2000;
     const PAGE_LOAD_TIME_LIMIT: Duration = Duration::from_secs(1);
-    let mut bed = start_cluster(MachineUsage::Exclusive, "");
+    let mut bed = start_cluster(TestCpuDemand::Exclusive, "");
     let owner = bed.form_cluster(|lab| {
         (0..SERVICE_COUNT).fold(
             ClusterConfigBuilder::default().with_group(standard::web_group(lab)),

@@ -7,7 +7,8 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::{is_monitor, process_exists};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{
-    DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, standard_web_cluster_config,
+    GROUP_NAME, LONG_LEASE_AND_ELECTION_TOML, PEER_EXITED_LOG_MESSAGE, TestBed, TestCpuDemand,
+    standard_web_cluster_config,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -17,9 +18,9 @@ const VOTE_PROMISE_DURATION: Duration = Duration::from_millis(2500);
 /// Starts three nodes with leases and election timeouts of several seconds. Waits until the owner
 /// is also the Raft leader, and returns its name.
 fn start_with_long_leases() -> (TestBed, String) {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     for node in ["lb1", "lb2", "wit"] {
-        bed.cluster.append_node_config(node, LONG_LEASE_TIMING).unwrap();
+        bed.cluster.append_node_config(node, LONG_LEASE_AND_ELECTION_TOML).unwrap();
     }
     let owner = bed.form_cluster(standard_web_cluster_config);
     bed.cluster
@@ -53,17 +54,17 @@ fn wait_for_monitor_exit(pid: i32) {
 }
 
 fn count_death_notices(bed: &TestBed, node: &str) -> usize {
-    bed.cluster.node_log(node).lines().filter(|line| line.contains(DEATH_NOTICE_LOG)).count()
+    bed.cluster.node_log(node).lines().filter(|line| line.contains(PEER_EXITED_LOG_MESSAGE)).count()
 }
 
 /// Asserts that `node` receives exactly one death notice. Its log is written asynchronously.
 fn assert_one_death_notice(bed: &TestBed, node: &str) {
-    bed.cluster.wait_for_log_line(node, &[DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_for_log_line(node, &[PEER_EXITED_LOG_MESSAGE], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(count_death_notices(bed, node), 1, "{node}: {}", bed.cluster.node_log(node));
 }
 
 /// Waits until `node` answers for the VIP on the network, and returns the time of its first answer.
-fn wait_for_vip_claim(bed: &TestBed, node: &str, since: Instant) -> Instant {
+fn wait_until_node_claims_vip(bed: &TestBed, node: &str, since: Instant) -> Instant {
     wait_for("the other balancer to answer", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.vip_claims()
             .first_claim_since(node, since)
@@ -79,7 +80,7 @@ fn death_notice_from_the_leader_allows_an_immediate_election() {
     let pid = wait_for_crash_monitor(&bed, &owner);
     let stream = bed.start_udp_stream();
     let killed = bed.cluster.sigkill(&owner);
-    let taken = wait_for_vip_claim(&bed, &other, killed);
+    let taken = wait_until_node_claims_vip(&bed, &other, killed);
     println!("{other} answers {:?} after the death of {owner}", taken - killed);
     assert!(taken - killed < VOTE_PROMISE_DURATION, "the failover waited for the vote promise");
     for node in [other.as_str(), "wit"] {
@@ -112,7 +113,7 @@ fn death_notice_is_sent_before_the_kernel_has_freed_the_process() {
     let sizes = StandardTopology { inside_segment_backend_count: 1, ..StandardTopology::default() };
     // Run without other tests, because the death notice must be logged and read while the kernel
     // tears down the process, which takes only tens of milliseconds.
-    let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, sizes);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Exclusive, sizes);
     let owner = bed.form_cluster(standard_web_cluster_config);
     let other = bed.other_balancer(&owner);
     wait_for_crash_monitor(&bed, &owner);
@@ -143,7 +144,7 @@ fn death_notice_from_a_follower_moves_its_vips_immediately() {
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     assert_eq!(bed.wait_for_owner_other_than(&owner), other);
     let killed = bed.cluster.sigkill(&other);
-    let taken = wait_for_vip_claim(&bed, &owner, killed);
+    let taken = wait_until_node_claims_vip(&bed, &owner, killed);
     assert!(
         taken - killed < Duration::from_millis(1500),
         "the failover waited for the lease: {:?}",
@@ -157,7 +158,7 @@ fn death_notice_from_a_follower_moves_its_vips_immediately() {
 /// lease of its new process.
 #[test]
 fn immediate_restart_of_a_killed_owner_never_causes_two_owners() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for _ in 0..4 {
         let owner = bed.wait_for_owner();
         bed.cluster.sigkill(&owner);
@@ -171,7 +172,7 @@ fn immediate_restart_of_a_killed_owner_never_causes_two_owners() {
 
 #[test]
 fn graceful_shutdown_notifies_the_peers_and_leaves_no_monitor() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let pids: Vec<i32> = ["lb1", "lb2", "wit"].map(|node| wait_for_crash_monitor(&bed, node)).into();
     // The monitor processes ignore signals that are sent to the whole service.
     for pid in &pids {
@@ -231,7 +232,7 @@ fn killed_monitor_process_is_restarted() {
         "no death notice may be sent while the daemon is running"
     );
     let killed = bed.cluster.sigkill(&owner);
-    let taken = wait_for_vip_claim(&bed, &other, killed);
+    let taken = wait_until_node_claims_vip(&bed, &other, killed);
     assert!(taken - killed < VOTE_PROMISE_DURATION, "the failover waited for the vote promise");
     assert_one_death_notice(&bed, &other);
     wait_for_monitor_exit(second);
@@ -246,7 +247,7 @@ fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     let other = bed.other_balancer(&owner);
     wait_for_crash_monitor(&bed, &owner);
     let killed = bed.cluster.kill_daemon_and_monitor(&owner);
-    let taken = wait_for_vip_claim(&bed, &other, killed);
+    let taken = wait_until_node_claims_vip(&bed, &other, killed);
     // Allow for one heartbeat interval. At each heartbeat, the nodes promise not to vote for a new
     // leader for some time. The last heartbeat may have been sent one interval before the kill.
     assert!(taken - killed > VOTE_PROMISE_DURATION - Duration::from_millis(100), "{:?}", taken - killed);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, vip};
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -31,7 +31,7 @@ struct AdminApiFixture {
 
 impl AdminApiFixture {
     fn start() -> AdminApiFixture {
-        let bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+        let bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
         let tls = bed.cluster.lab.dir().join("admin-tls");
         let mut site = AdminApiFixture { test_bed: bed, tls_dir: tls };
         for node in ["lb1", "lb2"] {
@@ -75,7 +75,7 @@ impl AdminApiFixture {
         let (certificate, key) =
             (self.tls_file_path(&format!("{user}.crt")), self.tls_file_path(&format!("{user}.key")));
         let connection = ["--node", &url, "--ca", &ca, "--cert", &certificate, "--key", &key];
-        self.test_bed.cluster.cli_on_host("client", &[args, &connection[..]].concat()).unwrap()
+        self.test_bed.cluster.run_cli_on_lab_host("client", &[args, &connection[..]].concat()).unwrap()
     }
 
     /// Runs the CLI against lb1, checks the outcome, and returns everything that it printed.

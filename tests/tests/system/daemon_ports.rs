@@ -11,7 +11,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, vip};
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 const ADMIN_PORT: u16 = 7801;
@@ -63,7 +63,7 @@ fn wait_for_listener(bed: &TestBed, address: SocketAddr, replies: bool) {
 
 #[test]
 fn port_range_does_not_publish_the_daemons_listeners() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let (authority, dir) = (CertificateAuthority::new("lab"), bed.cluster.lab.dir().to_owned());
     let ca = dir.join("ca.pem");
     std::fs::write(&ca, authority.certificate_pem()).unwrap();

@@ -3,13 +3,13 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 
 #[test]
 fn demo_succeeds_and_prints_its_measurements_in_the_last_line() {
     // This `TestBed` only keeps other tests from running, because the demo measures failover times.
     let _alone = TestBed::new_stopped(
-        MachineUsage::Exclusive,
+        TestCpuDemand::Exclusive,
         komainu_lab::StandardTopology { service_segment_backend_count: 0, ..Default::default() },
     );
     let start = Instant::now();

@@ -9,7 +9,7 @@ use komainu_lab::traffic::http::{RequestCounts, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, standard_web_cluster_config, tcp_echo_address,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, standard_web_cluster_config, tcp_echo_address,
     vip, with_tolerant_health_checks,
 };
 
@@ -59,7 +59,7 @@ fn wait_until_served(bed: &TestBed, family: usize, what: &str, good: impl Fn(&Re
 
 #[test]
 fn dual_stack_service_serves_and_drains_both_families_together() {
-    let bed = start_forwarding_cluster(MachineUsage::Shared, tolerant_web_config);
+    let bed = start_forwarding_cluster(TestCpuDemand::Shared, tolerant_web_config);
     let by_ipv6 =
         Pingers::start(bed.client(), tcp_echo_address(1), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, send_requests};
-use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
-use komainu_lab::vip_monitor::ClaimKind;
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamReport, UdpStreamSettings};
+use komainu_lab::vip_monitor::VipClaimFrameKind;
 use komainu_tests::{
-    DEATH_NOTICE_LOG, GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address,
+    GROUP_NAME, PEER_EXITED_LOG_MESSAGE, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address,
     standard_web_cluster_config, udp_echo_address, vip,
 };
 use nix::sys::signal::Signal;
@@ -40,7 +40,7 @@ const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 struct PacketLossByRound(Vec<(u64, String)>);
 
 impl PacketLossByRound {
-    fn add(&mut self, bed: &TestBed, report: &StreamReport, what: &str) {
+    fn add(&mut self, bed: &TestBed, report: &UdpStreamReport, what: &str) {
         println!("{what}: {} of {} lost", report.lost_datagrams(), report.sent);
         let account = report.gaps.first().map_or_else(String::new, |first| {
             let around =
@@ -103,7 +103,7 @@ fn assert_outages_within_limits(gaps: &[Duration]) {
 
 fn owner_killed_with_sigkill_is_replaced_within_300_ms() {
     assert_outages_within_limits(&measure_outages_after_kills(
-        &mut TestBed::start_web_cluster(MachineUsage::Exclusive),
+        &mut TestBed::start_web_cluster(TestCpuDemand::Exclusive),
         Cluster::sigkill,
     ));
 }
@@ -112,16 +112,19 @@ fn owner_killed_with_sigkill_is_replaced_within_300_ms() {
 /// election only after their promises not to vote for another node have expired.
 #[test]
 fn owner_killed_with_its_monitor_process_is_replaced_within_300_ms() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Exclusive);
     assert_outages_within_limits(&measure_outages_after_kills(&mut bed, Cluster::kill_daemon_and_monitor));
     for node in ["lb1", "lb2", "wit"] {
-        assert!(!bed.cluster.node_log(node).contains(DEATH_NOTICE_LOG), "{node} received a death notice");
+        assert!(
+            !bed.cluster.node_log(node).contains(PEER_EXITED_LOG_MESSAGE),
+            "{node} received a death notice"
+        );
     }
 }
 
 #[test]
 fn fast_timing_profile_replaces_a_dead_owner_within_150_ms() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Exclusive, StandardTopology::default());
     for node in ["lb1", "lb2", "wit"] {
         bed.cluster.append_node_config(node, "[timing]\nprofile = \"fast\"\n").unwrap();
     }
@@ -132,7 +135,7 @@ fn fast_timing_profile_replaces_a_dead_owner_within_150_ms() {
 
 /// Covers both `switchover` and a graceful shutdown of the owner.
 fn switchover_and_graceful_shutdown_lose_no_datagrams() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Exclusive);
     let mut rounds = PacketLossByRound::default();
     for to in [None, Some("lb1"), Some("lb2")] {
         let before = bed.wait_for_owner();
@@ -197,7 +200,7 @@ fn slow_requests_survive_a_switchover() {
 
 #[test]
 fn failure_of_the_standby_or_the_witness_loses_no_datagrams() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Exclusive);
     let mut rounds = PacketLossByRound::default();
     let owner = bed.wait_for_owner();
     // Raft leadership moves to the owner once the cluster is stable.
@@ -222,7 +225,7 @@ fn failure_of_the_standby_or_the_witness_loses_no_datagrams() {
 }
 
 fn owner_that_loses_its_service_link_is_replaced() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let stream = bed.start_udp_stream();
     bed.cluster.lab.unplug_cable(&owner, SERVICE_SEGMENT).unwrap();
@@ -244,7 +247,7 @@ fn owner_that_loses_its_service_link_is_replaced() {
 }
 
 fn partitioned_owner_stops_serving_when_its_lease_expires() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Exclusive);
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
     let stream = bed.start_udp_stream();
@@ -286,7 +289,7 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
     pinned_client
         .set_neighbour(SERVICE_SEGMENT, vip(0), bed.host(&owner).interface_on_segment(SERVICE_SEGMENT).mac)
         .unwrap();
-    let stream = UdpStream::start(pinned_client, udp_echo_address(0), StreamSpec::default()).unwrap();
+    let stream = UdpStream::start(pinned_client, udp_echo_address(0), UdpStreamSettings::default()).unwrap();
     std::thread::sleep(Duration::from_millis(500));
     let report = stream.stop();
     assert!(report.sent > 100 && report.answered == 0, "a node forwarded without a lease: {report:?}");
@@ -298,7 +301,7 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
 
 #[test]
 fn one_way_partitions_never_cause_two_owners() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for receives in [false, true] {
         let owner = bed.wait_for_owner();
         let other = bed.other_balancer(&owner);
@@ -325,7 +328,7 @@ fn one_way_partitions_never_cause_two_owners() {
 
 #[test]
 fn partitioned_balancers_that_both_reach_the_witness_have_one_owner() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let stream = bed.start_udp_stream();
     bed.cluster.lab.partition("lb1", "lb2", CLUSTER_SEGMENT).unwrap();
@@ -341,7 +344,7 @@ fn partitioned_balancers_that_both_reach_the_witness_have_one_owner() {
 
 #[test]
 fn packet_loss_between_nodes_never_causes_two_owners() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for (from, to) in
         [("lb1", "lb2"), ("lb2", "lb1"), ("lb1", "wit"), ("wit", "lb1"), ("lb2", "wit"), ("wit", "lb2")]
     {
@@ -360,7 +363,7 @@ fn packet_loss_between_nodes_never_causes_two_owners() {
 const PAUSE_DURATION: Duration = Duration::from_secs(3);
 
 fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Exclusive);
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
     let stream = bed.start_udp_stream();
@@ -369,7 +372,8 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
     pinned_client
         .set_neighbour(SERVICE_SEGMENT, vip(0), bed.host(&owner).interface_on_segment(SERVICE_SEGMENT).mac)
         .unwrap();
-    let pinned_stream = UdpStream::start(pinned_client, udp_echo_address(0), StreamSpec::default()).unwrap();
+    let pinned_stream =
+        UdpStream::start(pinned_client, udp_echo_address(0), UdpStreamSettings::default()).unwrap();
     assert!(pinned_stream.wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", pinned_stream.report());
 
     let stopped = Instant::now();
@@ -440,7 +444,7 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
 
 #[test]
 fn balancers_started_simultaneously_elect_one_owner() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for round in 0..3 {
         for name in bed.cluster.node_names() {
             bed.cluster.sigkill(&name);
@@ -468,7 +472,7 @@ fn balancers_started_simultaneously_elect_one_owner() {
 }
 
 fn new_owner_announces_its_vips_repeatedly() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let killed = bed.cluster.sigkill(&owner);
     let after = bed.wait_for_owner_other_than(&owner);
@@ -483,7 +487,7 @@ fn new_owner_announces_its_vips_repeatedly() {
                 .collect();
             // Each announcement is sent as both a gratuitous ARP request and an ARP reply, so count
             // only the requests.
-            let counted = seen.iter().filter(|c| c.kind != ClaimKind::GarpReply).count();
+            let counted = seen.iter().filter(|c| c.kind != VipClaimFrameKind::GarpReply).count();
             if counted >= 3 { Ok(()) } else { Err(format!("{seen:?}")) }
         })
         .unwrap();
@@ -491,7 +495,10 @@ fn new_owner_announces_its_vips_repeatedly() {
     let claim_log = bed.vip_claims();
     let kinds: std::collections::BTreeSet<_> =
         claim_log.announcements(&after, vip(0)).iter().map(|c| c.kind).collect();
-    assert!(kinds.contains(&ClaimKind::GarpRequest) && kinds.contains(&ClaimKind::GarpReply), "{kinds:?}");
+    assert!(
+        kinds.contains(&VipClaimFrameKind::GarpRequest) && kinds.contains(&VipClaimFrameKind::GarpReply),
+        "{kinds:?}"
+    );
 }
 
 komainu_tests::system_on_every_lane!(

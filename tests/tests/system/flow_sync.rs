@@ -9,7 +9,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 use serde_json::Value;
 
 /// Number of connections per forwarding mode.
@@ -82,7 +82,7 @@ pub fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
 
 /// Creates a test bed whose balancers have a metrics endpoint, but starts no node.
 fn unstarted_test_bed_with_metrics() -> TestBed {
-    let bed = TestBed::new_stopped(MachineUsage::Shared, LAB_TOPOLOGY);
+    let bed = TestBed::new_stopped(TestCpuDemand::Shared, LAB_TOPOLOGY);
     for node in ["lb1", "lb2"] {
         bed.cluster
             .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
@@ -106,7 +106,7 @@ fn assert_connections_alive(pools: &[(&str, ConnectionPool)], when: &str) {
 /// This test never changes the backends, so the flow table contains only the connections in mode
 /// `nat`.
 fn thousand_connections_per_mode_survive_a_failover() {
-    let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, true));
+    let mut bed = TestBed::start(TestCpuDemand::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, true));
     let pools = open_connections(&bed);
     assert_connections_alive(&pools, "before the failover");
     let owner = bed.wait_for_owner();
@@ -128,7 +128,7 @@ fn thousand_connections_per_mode_survive_a_failover() {
 /// Connections from before the change use the drained backend. For later connections, only the flow
 /// table records the backend.
 fn connections_survive_a_failover_right_after_a_backend_change() {
-    let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, false));
+    let mut bed = TestBed::start(TestCpuDemand::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, false));
     let pools = open_connections(&bed);
     let owner = bed.wait_for_owner();
     let whole = echo_services_config(&bed.cluster.lab, true);

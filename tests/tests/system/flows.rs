@@ -18,7 +18,7 @@ use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, a
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::{Host, Lab};
 use komainu_packet::wire::{NetworkLayer, dissect, ndp};
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::traffic::{
@@ -103,7 +103,7 @@ fn each_backend_sees_the_snat_address_of_its_own_network() {
         }
         with_lenient_health_checks(document)
     };
-    let bed = TestBed::start(MachineUsage::Shared, topology, document);
+    let bed = TestBed::start(TestCpuDemand::Shared, topology, document);
     for family in [0, 1] {
         wait_for_backends(bed.client(), (vip(family), 8081).into(), 4);
         let counts = send_requests(bed.client(), (vip(family), 8081).into(), 80, RESPONSE_TIMEOUT);
@@ -215,7 +215,7 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
         }
         with_lenient_health_checks(document)
     };
-    let bed = TestBed::start(MachineUsage::MostlyIdle, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
+    let bed = TestBed::start(TestCpuDemand::MostlyIdle, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
     let _servers = ["be1", "be2", "be3", "bi1", "bi2"]
         .map(|name| TcpServer::start(bed.host(name), SLOW_BACKEND_PORT, serve_slow_request));
     let all =
@@ -258,7 +258,7 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
 /// timeout.
 fn clients_are_refused_immediately_when_no_backend_is_up() {
     let mut bed = TestBed::start(
-        MachineUsage::Shared,
+        TestCpuDemand::Shared,
         BACKEND_NETWORK_AND_ROUTER_TOPOLOGY,
         all_forwarding_modes_config,
     );
@@ -325,7 +325,7 @@ fn allow_and_deny_lists_restrict_clients() {
             },
         )
     };
-    let bed = TestBed::start(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
+    let bed = TestBed::start(TestCpuDemand::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
     wait_until_all_modes_forward(bed.client());
     let owner = bed.wait_for_owner();
     for mode in FORWARDING_MODES {
@@ -364,7 +364,7 @@ fn connection_rate_limit_affects_only_the_offending_client() {
             },
         )
     };
-    let bed = TestBed::start(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
+    let bed = TestBed::start(TestCpuDemand::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
     // Requests from `client` would count towards the rate limit that is measured below.
     wait_until_all_modes_forward(bed.host("far"));
     for mode in FORWARDING_MODES {
@@ -391,7 +391,7 @@ fn connection_rate_limit_affects_only_the_offending_client() {
 /// router flag for this VIP only in unsolicited neighbour advertisements. The solicited
 /// advertisements then cleared the flag again.
 fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY);
     let file = bed.cluster.lab.dir().join("inside.pcap");
     let capture = Capture::start(&bed.cluster.lab, INSIDE_SEGMENT, &file).unwrap();
     bed.form_cluster(|lab| with_lenient_health_checks(all_forwarding_modes_config(lab)));
@@ -432,7 +432,7 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
 /// session is stored there.
 #[test]
 fn shared_source_ip_hash_selects_the_same_backend_in_all_services() {
-    let bed = TestBed::start(MachineUsage::Shared, StandardTopology::default(), |lab| {
+    let bed = TestBed::start(TestCpuDemand::Shared, StandardTopology::default(), |lab| {
         let mut document = standard_web_cluster_config(lab);
         for service in document.services_mut() {
             service.extra_toml += "scheduler = \"source_ip_shared\"\n";
@@ -459,7 +459,7 @@ fn shared_source_ip_hash_selects_the_same_backend_in_all_services() {
 fn drain_finishes_despite_a_continuous_udp_flow() {
     // On a busy machine, several replies from the old backend can be outstanding when the flow
     // moves.
-    let bed = TestBed::start(MachineUsage::Exclusive, StandardTopology::default(), |lab| {
+    let bed = TestBed::start(TestCpuDemand::Exclusive, StandardTopology::default(), |lab| {
         let mut document = standard_web_cluster_config(lab);
         let echo = document.services_mut().iter_mut().find(|s| s.name == "echo").unwrap();
         echo.extra_toml = "udp_idle_ms = 1000".to_owned();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::process::process_exists;
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, vip};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -56,12 +56,12 @@ fn wait_for_hook(bed: &TestBed, node: &str, part: &str) {
     .unwrap();
 }
 
-fn loss_hook_log_line(epoch: u64, reason: &str) -> String {
+fn ownership_loss_hook_log_line(epoch: u64, reason: &str) -> String {
     format!("loss {GROUP_NAME} {epoch} {reason}\n")
 }
 
 /// Waits until `node` owns the group and its gain hook has started, and returns the epoch.
-fn wait_for_gain_hook(bed: &TestBed, node: &str) -> u64 {
+fn wait_for_ownership_gain_hook(bed: &TestBed, node: &str) -> u64 {
     let is_owner = |status: &Status| status.owner(GROUP_NAME) == Some(node);
     bed.cluster
         .wait_for_status(node, "the node to own the group", CLUSTER_STATE_WAIT_TIMEOUT, is_owner)
@@ -101,19 +101,19 @@ fn assert_hooks_alternate(log: &str) {
 
 #[test]
 fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     BALANCER_NAMES.iter().for_each(|node| install_hooks(&bed, node));
     let first = bed.form_cluster(standard_web_cluster_config);
     let second = bed.other_balancer(&first);
-    let epoch = wait_for_gain_hook(&bed, &first);
+    let epoch = wait_for_ownership_gain_hook(&bed, &first);
     assert_eq!(read_hook_file(&bed, &first, "vips"), format!("{} {}\n", vip(0), vip(1)));
     wait_for_hook(&bed, &second, " start\n");
 
     // A hook that hangs is killed with its child, and the node keeps the group.
     fs::write(hook_file_path(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &second);
-    wait_for_hook(&bed, &first, &loss_hook_log_line(epoch, "moved"));
-    let epoch = wait_for_gain_hook(&bed, &second);
+    wait_for_hook(&bed, &first, &ownership_loss_hook_log_line(epoch, "moved"));
+    let epoch = wait_for_ownership_gain_hook(&bed, &second);
     let has_timed_out = |s: &Status| s.warning("hook_failed").is_some_and(|w| w.text.contains("timed out"));
     bed.cluster
         .wait_for_status(&second, "the hook to time out", CLUSTER_STATE_WAIT_TIMEOUT, has_timed_out)
@@ -121,17 +121,17 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     let child: i32 = read_hook_file(&bed, &second, "child").trim().parse().unwrap();
     let is_gone = || if process_exists(child) { Err("it is running".to_owned()) } else { Ok(()) };
     wait_for("the hook's child to be killed", CLUSTER_STATE_WAIT_TIMEOUT, is_gone).unwrap();
-    assert_eq!(wait_for_gain_hook(&bed, &second), epoch);
+    assert_eq!(wait_for_ownership_gain_hook(&bed, &second), epoch);
 
     // The node regains the VIP group while its loss hook still hangs. The gain hook must wait for
     // the loss hook.
     fs::write(hook_file_path(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &first);
-    wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "moved"));
-    wait_for_gain_hook(&bed, &first);
+    wait_for_hook(&bed, &second, &ownership_loss_hook_log_line(epoch, "moved"));
+    wait_for_ownership_gain_hook(&bed, &first);
     switch_over(&bed, &second);
     assert_eq!(bed.wait_for_owner_other_than(&first), second);
-    let epoch = wait_for_gain_hook(&bed, &second);
+    let epoch = wait_for_ownership_gain_hook(&bed, &second);
     let is_cleared = |s: &Status| !s.has_warning("hook_failed");
     bed.cluster
         .wait_for_status(&second, "the warning to end", CLUSTER_STATE_WAIT_TIMEOUT, is_cleared)
@@ -140,8 +140,8 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     // Pause the owner until its lease expires. The hook for losing the VIP group must run while the
     // daemon is still paused.
     bed.cluster.send_signal_to_node(&second, Signal::SIGSTOP);
-    wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "expired"));
-    let epoch = wait_for_gain_hook(&bed, &first);
+    wait_for_hook(&bed, &second, &ownership_loss_hook_log_line(epoch, "expired"));
+    let epoch = wait_for_ownership_gain_hook(&bed, &first);
     bed.cluster.send_signal_to_node(&second, Signal::SIGCONT);
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), first);
@@ -149,14 +149,14 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     // After the daemon crashes, the hook for losing the VIP group must run even though the daemon
     // is not restarted.
     bed.cluster.sigkill(&first);
-    wait_for_hook(&bed, &first, &loss_hook_log_line(epoch, "crash"));
-    let epoch = wait_for_gain_hook(&bed, &second);
+    wait_for_hook(&bed, &first, &ownership_loss_hook_log_line(epoch, "crash"));
+    let epoch = wait_for_ownership_gain_hook(&bed, &second);
     start_node_and_wait(&mut bed, &first);
 
     // After a power failure, the hook for losing the VIP group runs when the daemon next starts.
     kill_daemon_and_hook_runner(&mut bed, &second);
-    let lost_at_next_start = loss_hook_log_line(epoch, "crash");
-    let epoch = wait_for_gain_hook(&bed, &first);
+    let lost_at_next_start = ownership_loss_hook_log_line(epoch, "crash");
+    let epoch = wait_for_ownership_gain_hook(&bed, &first);
     assert!(!read_hook_file(&bed, &second, "log").contains(&lost_at_next_start));
     start_node_and_wait(&mut bed, &second);
     wait_for_hook(&bed, &second, &lost_at_next_start);
@@ -164,16 +164,16 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     // A clean stop waits for the loss hook.
     assert!(bed.cluster.terminate(&first, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     let log = read_hook_file(&bed, &first, "log");
-    assert!(log.ends_with(&loss_hook_log_line(epoch, "stop")), "{log}");
+    assert!(log.ends_with(&ownership_loss_hook_log_line(epoch, "stop")), "{log}");
 
     // If systemd has killed all processes of the service, its `ExecStopPost` command runs the hook.
-    let epoch = wait_for_gain_hook(&bed, &second);
+    let epoch = wait_for_ownership_gain_hook(&bed, &second);
     kill_daemon_and_hook_runner(&mut bed, &second);
     let node_file = bed.cluster.node_file_path(&second).to_str().unwrap();
     let output = bed.cluster.run_offline_cli_command(&second, &["cleanup", "-c", node_file]).unwrap();
     let log = read_hook_file(&bed, &second, "log");
     assert!(
-        output.status.success() && log.ends_with(&loss_hook_log_line(epoch, "crash")),
+        output.status.success() && log.ends_with(&ownership_loss_hook_log_line(epoch, "crash")),
         "{}\n{log}",
         output.stderr
     );

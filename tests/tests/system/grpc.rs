@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_tests::grpc::{block_on_in_network_namespace, connect_unix};
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 use prost::Message;
 use prost_types::FileDescriptorProto;
 use tonic::transport::Channel;
@@ -112,7 +112,7 @@ async fn check_health_service(channel: Channel) {
 
 #[test]
 fn reflection_and_health_work_for_a_generic_client_on_every_node() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for node in ["lb1", "lb2", "wit"] {
         let path = admin_socket_path(&bed, node);
         block_on_in_network_namespace(bed.host(node), || async move {
@@ -132,7 +132,7 @@ fn reflection_and_health_work_for_a_generic_client_on_every_node() {
 /// ended with an error.
 #[test]
 fn grpc_streams_end_cleanly_when_the_node_stops() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let path = admin_socket_path(&bed, &owner);
     let (watching, is_watching) = std::sync::mpsc::channel();

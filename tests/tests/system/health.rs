@@ -8,13 +8,13 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::mac_string;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, vip};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
 
 /// Checks four closed ports on one host. Its kernel sends only one ICMP port unreachable per
 /// second, so the other probes get no reply.
 #[test]
 fn backends_on_closed_udp_ports_of_one_host_are_marked_down_and_stay_down() {
-    let bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::MostlyIdle);
     let server = bed.host("be1").ipv4_address(SERVICE_SEGMENT);
     // Restore the kernel's default ICMP rate limit, which the lab disables.
     bed.host("be1").run_in_namespace(|| std::fs::write("/proc/sys/net/ipv4/icmp_ratelimit", "1000").unwrap());
@@ -58,7 +58,7 @@ fn backends_on_closed_udp_ports_of_one_host_are_marked_down_and_stay_down() {
 }
 
 fn start_with_gateway(gateway: IpAddr) -> TestBed {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     for node in ["lb1", "lb2"] {
         bed.cluster.append_to_config_table(node, "service", &format!("gateway = \"{gateway}\"")).unwrap();
     }
@@ -68,7 +68,7 @@ fn start_with_gateway(gateway: IpAddr) -> TestBed {
 
 /// Waits until both balancers are eligible to own VIP groups, or both are ineligible if `is_eligible` is
 /// false.
-fn wait_for_eligibility(bed: &TestBed, is_eligible: bool) {
+fn wait_for_ownership_eligibility(bed: &TestBed, is_eligible: bool) {
     bed.cluster
         .wait_for_status(
             "wit",
@@ -86,11 +86,11 @@ fn gateway_that_ignores_ping_counts_as_reachable() {
     bed.host("client").set_sysctl("ipv4/icmp_echo_ignore_all", "1").unwrap();
     // Wait longer than it takes to declare the gateway unreachable.
     std::thread::sleep(Duration::from_secs(3));
-    wait_for_eligibility(&bed, true);
+    wait_for_ownership_eligibility(&bed, true);
     bed.cluster.lab.unplug_cable("client", SERVICE_SEGMENT).unwrap();
-    wait_for_eligibility(&bed, false);
+    wait_for_ownership_eligibility(&bed, false);
     bed.cluster.lab.plug_cable("client", SERVICE_SEGMENT).unwrap();
-    wait_for_eligibility(&bed, true);
+    wait_for_ownership_eligibility(&bed, true);
 }
 
 /// If no node can reach the gateway, the failed gateway check puts no node at a disadvantage.
@@ -98,7 +98,7 @@ fn gateway_that_ignores_ping_counts_as_reachable() {
 #[test]
 fn failover_works_when_no_node_reaches_the_gateway() {
     let mut bed = start_with_gateway(IpAddr::from([192, 0, 2, 250]));
-    wait_for_eligibility(&bed, false);
+    wait_for_ownership_eligibility(&bed, false);
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &other]).unwrap();
@@ -111,7 +111,7 @@ fn failover_works_when_no_node_reaches_the_gateway() {
 /// Simulates a mistyped VIP that is the address of a running host.
 #[test]
 fn vip_used_by_another_host_is_rejected_with_its_mac_address() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let client = bed.client().interface_on_segment(SERVICE_SEGMENT);
     let own = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let document = |address: IpAddr| format!("{own}\n[[group]]\nname = \"typo\"\nvips = [\"{address}\"]\n");
@@ -138,7 +138,7 @@ fn vip_used_by_another_host_is_rejected_with_its_mac_address() {
 
 #[test]
 fn status_names_a_machine_that_claims_a_vip() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     // This test creates a second host with the VIP on purpose, so disable the single-owner check.
     bed.stop_vip_monitor();
@@ -166,7 +166,7 @@ fn status_names_a_machine_that_claims_a_vip() {
 /// The link of the preferred node flaps, with equal up and down times.
 #[test]
 fn flapping_link_causes_a_limited_number_of_failovers() {
-    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, StandardTopology::default());
     bed.form_cluster(standard_web_cluster_config);
     let plain = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let preferring = plain.replacen(

@@ -13,7 +13,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, toml_with_extra_service, vip,
+    GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config, toml_with_extra_service, vip,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -150,7 +150,7 @@ fn wait_for_health_reason(bed: &TestBed, backend: &str, words: &str) {
 /// and the other must stay up.
 #[test]
 fn udp_check_marks_an_offline_host_down_and_a_silent_backend_up() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let backends = ["be1", "be2"].map(|name| {
         let host = bed.host(name);
         let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
@@ -183,7 +183,7 @@ fn udp_check_marks_an_offline_host_down_and_a_silent_backend_up() {
 /// decides the health state in both.
 #[test]
 fn http_check_is_shared_between_services_and_matches_the_response_body() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let host = bed.host("be1");
     let server = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
     let page = RecordingWebServer::start(host, server, r#"{"state": "ok"}"#);
@@ -257,7 +257,7 @@ const NONCONFORMING_RESPONSES: [&[u8]; 6] = [
 
 /// For each server: its greeting banner, the command with which the health check ends the session,
 /// and the expected health state.
-const GREETING_CASES: [(&str, &str, &str); 4] = [
+const SERVER_BANNER_TEST_CASES: [(&str, &str, &str); 4] = [
     ("220-mx.example\r\n220 ESMTP\r\n", "QUIT\r\n", "up"),
     ("* OK IMAP4rev1 ready\r\n", "1 LOGOUT\r\n", "up"),
     ("SSH-2.0-OpenSSH_9.2\r\n", "", "up"),
@@ -266,7 +266,7 @@ const GREETING_CASES: [(&str, &str, &str); 4] = [
 
 #[test]
 fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let host = bed.host("be1");
     let server = |i: usize| {
         (format!("odd{i}"), SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT + i as u16))
@@ -288,8 +288,8 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
         bed.cluster.wait_for_backend_health("extra", name, "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 
-    let servers: Vec<(String, SocketAddr)> = (10..10 + GREETING_CASES.len()).map(server).collect();
-    let greeting = servers.iter().zip(GREETING_CASES).map(|((_, at), (greeting, ..))| {
+    let servers: Vec<(String, SocketAddr)> = (10..10 + SERVER_BANNER_TEST_CASES.len()).map(server).collect();
+    let greeting = servers.iter().zip(SERVER_BANNER_TEST_CASES).map(|((_, at), (greeting, ..))| {
         let (goodbye_channel, goodbyes) = mpsc::channel();
         let server = TcpServer::start(host, *at, move |mut stream| {
             let mut goodbye = String::new();
@@ -309,7 +309,7 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
     });
     bed.cluster.try_apply_config("lb1", &document).unwrap().require_success("apply").unwrap();
     for (((name, _), (greeting, goodbye, health)), (_, goodbye_channel)) in
-        servers.iter().zip(GREETING_CASES).zip(&greeting)
+        servers.iter().zip(SERVER_BANNER_TEST_CASES).zip(&greeting)
     {
         bed.cluster.wait_for_backend_health("extra", name, health, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let last = greeting.lines().last().unwrap();
@@ -324,9 +324,9 @@ const LEGACY_CERTIFICATE_KEY: &[u8] = include_bytes!("../../../node/health/src/p
 
 /// Presents a certificate without parsing it.
 #[derive(Debug)]
-struct UnparsedCertificate(Arc<CertifiedKey>);
+struct FixedCertificateResolver(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for UnparsedCertificate {
+impl ResolvesServerCert for FixedCertificateResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.clone())
     }
@@ -334,7 +334,7 @@ impl ResolvesServerCert for UnparsedCertificate {
 
 #[test]
 fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let key = PrivateKeyDer::from_pem_slice(LEGACY_CERTIFICATE_KEY).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
@@ -343,7 +343,7 @@ fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(UnparsedCertificate(Arc::new(CertifiedKey::new(chain, key)))));
+        .with_cert_resolver(Arc::new(FixedCertificateResolver(Arc::new(CertifiedKey::new(chain, key)))));
     let (config, host) = (Arc::new(config), bed.host("be1"));
     let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
     let _server = TcpServer::start(host, at, move |stream| {
@@ -372,7 +372,7 @@ fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
 
 #[test]
 fn invalid_health_check_is_rejected_with_the_reason() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     for (check, words) in [
         ("type = \"http\"\nexpect_body_regex = \"(ok\"\n", ["expect_body_regex", "unclosed group"]),
         ("expect_body = \"ok\"\n", ["expect_body", "sends no HTTP request"]),

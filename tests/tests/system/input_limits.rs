@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, RELAXED_TIMING_TOML, TestBed};
+use komainu_tests::{GROUP_NAME, LONG_LEASE_AND_ELECTION_TOML, RELAXED_TIMING_TOML, TestBed, TestCpuDemand};
 use serde_json::Value;
 
 /// The resident memory that handling any input may add to a process.
@@ -71,11 +71,11 @@ impl HttpResponse {
 
 impl AdminApiFixture {
     pub fn start() -> AdminApiFixture {
-        AdminApiFixture::with_timing(RELAXED_TIMING_TOML)
+        AdminApiFixture::start_with_timing_config(RELAXED_TIMING_TOML)
     }
 
-    fn with_timing(timing: &str) -> AdminApiFixture {
-        let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    fn start_with_timing_config(timing: &str) -> AdminApiFixture {
+        let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
         let dir = bed.cluster.lab.dir().join("api");
         std::fs::create_dir(&dir).unwrap();
         let at = dir.to_str().unwrap();
@@ -359,9 +359,11 @@ fn hostile_input_is_rejected_in_bounded_memory() {
         "one letter per line",
         "addresses",
     ];
-    send_hostile_inputs(&AdminApiFixture::with_timing(LONG_LEASE_TIMING), &["viewer"], |name| {
-        SELECTED_HOSTILE_INPUTS.contains(&name)
-    });
+    send_hostile_inputs(
+        &AdminApiFixture::start_with_timing_config(LONG_LEASE_AND_ELECTION_TOML),
+        &["viewer"],
+        |name| SELECTED_HOSTILE_INPUTS.contains(&name),
+    );
 }
 
 #[test]
@@ -491,7 +493,7 @@ fn requests_are_authorized_first_and_errors_repeat_no_secret() {
 #[test]
 #[ignore = "takes minutes of CPU time; run `make limits-test`"]
 fn largest_configuration_applies_and_its_exports_apply_again() {
-    let _permit = komainu_tests::TestRunPermit::acquire(MachineUsage::Shared);
+    let _permit = komainu_tests::TestRunPermit::acquire(TestCpuDemand::Shared);
     komainu_lab::clean_up_on_signals();
     let lab = komainu_lab::Lab::build(&StandardTopology::default().topology()).unwrap();
     let dir = lab.dir().to_owned();

@@ -5,9 +5,9 @@ use std::process::Command;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::send_requests;
-use komainu_lab::vip_monitor::ClaimKind;
+use komainu_lab::vip_monitor::VipClaimFrameKind;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, udp_echo_address, vip,
+    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, udp_echo_address, vip,
 };
 
 /// Moves the group to a node whose link has just returned. A switchover is rejected until the
@@ -24,7 +24,7 @@ fn switch_over_when_ready(bed: &TestBed, node: &str) {
 /// Regression test: a node stayed ineligible until it was restarted, although an interface of that
 /// name had returned.
 fn node_recovers_when_its_deleted_interface_returns() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
     bed.cluster.lab.remove_interface(&owner, SERVICE_SEGMENT).unwrap();
@@ -74,7 +74,7 @@ fn node_recovers_when_its_deleted_interface_returns() {
 /// an outage.
 #[test]
 fn daemon_starts_with_a_renamed_interface_and_ip_forwarding_enabled() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let standby = bed.other_balancer(&bed.wait_for_owner());
     let ip = |bed: &TestBed, args: &str| {
         let status =
@@ -124,9 +124,9 @@ fn owner_announces_its_vips_again_after_a_mac_address_change() {
     const NEW_MAC: [u8; 6] = [0x02, 0, 0, 0, 0x77, 0x01];
     /// The number of initial VIP announcements for IPv4 and IPv6. Later announcements are a minute
     /// apart (`packet/src/announce.rs`).
-    const INITIAL_VIP_ANNOUNCEMENT_COUNTS: [(ClaimKind, usize); 2] =
-        [(ClaimKind::GarpRequest, 6), (ClaimKind::UnsolicitedNa, 3)];
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    const INITIAL_VIP_ANNOUNCEMENT_COUNTS: [(VipClaimFrameKind, usize); 2] =
+        [(VipClaimFrameKind::GarpRequest, 6), (VipClaimFrameKind::UnsolicitedNa, 3)];
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let announced = |family: usize, which: &dyn Fn([u8; 6]) -> bool| {
         let kind = INITIAL_VIP_ANNOUNCEMENT_COUNTS[family].0;

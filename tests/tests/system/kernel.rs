@@ -10,11 +10,11 @@ use komainu_lab::cluster::{
 };
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::pattern;
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::{Lab, standard};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_LEASE_DURATION, TestBed, TestRunPermit, http_service,
+    GROUP_NAME, RELAXED_LEASE_DURATION, TestBed, TestCpuDemand, TestRunPermit, http_service,
     standard_web_cluster_config, udp_echo_address, vip, with_data_path,
 };
 
@@ -41,7 +41,7 @@ fn data_path_devices(bed: &TestBed, host: &str) -> Vec<String> {
 }
 
 fn with_cluster_on_data_path(lane: DataPathKind, test: impl FnOnce(&mut TestBed)) {
-    with_data_path(lane, || test(&mut TestBed::start_web_cluster(MachineUsage::Shared)));
+    with_data_path(lane, || test(&mut TestBed::start_web_cluster(TestCpuDemand::Shared)));
 }
 
 const KERNEL_DATA_PATHS: [DataPathKind; 2] = [DataPathKind::Tc, DataPathKind::Xdp];
@@ -58,7 +58,7 @@ fn status_and_check_commands_explain_the_choice_of_data_path() {
         });
     }
     // Automatic selection prefers `tc` on a veth, because XDP would disable its offloads.
-    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
+    let _permit = TestRunPermit::acquire(TestCpuDemand::Shared);
     let lab = Lab::build(
         &StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() }.topology(),
     )
@@ -90,7 +90,7 @@ fn status_and_check_commands_explain_the_choice_of_data_path() {
 fn restarted_daemon_forwards_in_the_kernel_again() {
     for lane in KERNEL_DATA_PATHS {
         with_data_path(lane, || {
-            let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+            let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
             for node in ["lb1", "lb2"] {
                 bed.cluster
                     .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
@@ -242,7 +242,8 @@ fn ebpf_program_of_a_killed_owner_stops_at_lease_expiry_and_cleanup_removes_it()
                     bed.host(&owner).interface_on_segment(SERVICE_SEGMENT).mac,
                 )
                 .unwrap();
-            let stream = UdpStream::start(pinned_client, udp_echo_address(0), StreamSpec::default()).unwrap();
+            let stream =
+                UdpStream::start(pinned_client, udp_echo_address(0), UdpStreamSettings::default()).unwrap();
             assert!(stream.wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
             let killed = bed.cluster.sigkill(&owner);
             bed.wait_for_owner_other_than(&owner);

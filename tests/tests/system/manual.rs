@@ -9,7 +9,7 @@ use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, http_service, vip};
+use komainu_tests::{TestBed, TestCpuDemand, http_service, vip};
 
 const TUTORIAL_PAGE: &str = include_str!("../../../docs/tutorial.md");
 const KEEPALIVED_MIGRATION_PAGE: &str = include_str!("../../../docs/migrate-keepalived.md");
@@ -32,7 +32,7 @@ fn tutorial_site_survives_a_drain_a_switchover_and_a_power_failure() {
         service_segment_backend_count: 0,
         ..StandardTopology::default()
     };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     let _web_servers = ["lb1", "lb2"].map(|node| {
         let host = bed.host(node);
         Server::start(
@@ -89,7 +89,7 @@ fn loadmaster_example_serves_both_virtual_services() {
 }
 
 fn start_cluster_with_manual_example(page: &str) -> TestBed {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     apply_example(&mut bed, page);
     bed
 }

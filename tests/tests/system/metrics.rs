@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::openmetrics::{self, SeriesValues};
-use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config};
+use komainu_tests::openmetrics::{self, MetricValuesBySeries};
+use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 
 use crate::flow_sync::METRICS_ADDRESS;
 
@@ -16,7 +16,7 @@ const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.
 
 /// Starts a cluster in which every node serves metrics.
 fn start_cluster() -> TestBed {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     for node in ["lb1", "lb2", "wit"] {
         bed.cluster
             .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
@@ -39,7 +39,7 @@ fn fetch_metrics(bed: &TestBed, node: &str, accept: &str) -> (String, String) {
     (head.to_owned(), body.to_owned())
 }
 
-fn fetch_and_parse_strictly(bed: &TestBed, node: &str) -> SeriesValues {
+fn fetch_and_parse_strictly(bed: &TestBed, node: &str) -> MetricValuesBySeries {
     let (head, body) = fetch_metrics(bed, node, &format!("accept: {OPENMETRICS_CONTENT_TYPE}\r\n"));
     assert!(head.contains(OPENMETRICS_CONTENT_TYPE), "{head}");
     let series = openmetrics::parse_metrics(&body).unwrap_or_else(|e| panic!("{node}: {e}\n{body}"));

@@ -20,7 +20,7 @@ use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
 use komainu_tests::bird::ROUTED_VIPS;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 
 use super::traffic::{FORWARDING_MODES, ports_for_mode, start_all_modes_cluster, wait_for_backends};
 
@@ -89,7 +89,7 @@ fn routed_backend_subnet_addresses(host: u8) -> [IpAddr; 2] {
 
 /// Returns a topology with backend `far1` behind router `rt1` on the service network, and `far2`
 /// behind `rt2` on the inside network. The links from the routers to the backends have a small MTU.
-fn backends_behind_routers() -> Topology {
+fn topology_with_backends_behind_routers() -> Topology {
     let mut t = Topology::from(StandardTopology {
         service_segment_backend_count: 0,
         inside_segment_backend_count: 1,
@@ -131,7 +131,7 @@ fn backends_behind_routers() -> Topology {
         });
         for balancer in ["lb1", "lb2"] {
             let [v4, v6] = net(0);
-            let to = [(v4, addr::PREFIX_LENGTHS.0), (v6, addr::PREFIX_LENGTHS.1)];
+            let to = [(v4, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0), (v6, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.1)];
             let routes = to.into_iter().zip(near).map(|(to, via)| RouteSpec { destination: to, via });
             t.host_mut(balancer).routes.extend(routes);
         }
@@ -160,7 +160,7 @@ fn path_mtu_towards_the_backend_is_discovered_in_both_nat_modes() {
         }
         document
     };
-    let bed = TestBed::start(MachineUsage::Shared, backends_behind_routers(), document);
+    let bed = TestBed::start(TestCpuDemand::Shared, topology_with_backends_behind_routers(), document);
     // A client caches the path MTU to the VIP, so each mode uses a different client.
     for (mode, router, client) in [("nat", "rt1", "client"), ("nat-transparent", "rt2", "watch")] {
         for family in [0, 1] {
@@ -185,7 +185,7 @@ fn balancer_reports_its_own_smaller_mtu_to_the_client() {
         inside_segment_backend_count: 2,
         ..StandardTopology::default()
     };
-    let bed = TestBed::start(MachineUsage::Shared, only_inside, |lab| {
+    let bed = TestBed::start(TestCpuDemand::Shared, only_inside, |lab| {
         let service = |family: usize| {
             let port = ports_for_mode("nat-transparent").0;
             let name = format!("http-{family}");
@@ -226,7 +226,7 @@ fn icmp_reaches_the_proxy_of_another_active_balancer() {
         has_remote_client: true,
         ..StandardTopology::default()
     };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     for node in ["lb1", "lb2"] {
         bed.cluster.append_node_config(node, "[routing]\ndaemon = \"other\"\n").unwrap();
     }

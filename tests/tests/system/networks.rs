@@ -20,7 +20,7 @@ use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_packet::segment::ArpNdpProber;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip, with_tolerant_health_checks,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip, with_tolerant_health_checks,
 };
 
 use crate::flow_sync::wait_for_flow_sync;
@@ -76,7 +76,9 @@ fn multi_network_topology() -> Topology {
             dual_stack_link(SECOND_INSIDE_SEGMENT, 3, second_backend_subnet_addresses(number)),
             dual_stack_link(THIRD_INSIDE_SEGMENT, 4, third_backend_subnet_addresses(number)),
         ]);
-        let to = routed_addresses(0).into_iter().zip([addr::PREFIX_LENGTHS.0, addr::PREFIX_LENGTHS.1]);
+        let to = routed_addresses(0)
+            .into_iter()
+            .zip([addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.1]);
         lb.routes.extend(
             to.zip(third_backend_subnet_addresses(ROUTER_HOST_NUMBER))
                 .map(|(to, via)| RouteSpec { destination: to, via }),
@@ -182,7 +184,7 @@ fn mode_supports_backend(mode: &str, server: &str) -> bool {
 }
 
 fn start_cluster() -> (TestBed, Vec<Server>) {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, multi_network_topology());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, multi_network_topology());
     let servers = BACKEND_NETWORK_SPECS.iter().skip(2).map(|(name, _, net, _)| {
         let listens = net(addr::FIRST_BACKEND_HOST_NUMBER).map(|ip| {
             [
@@ -365,13 +367,13 @@ fn network_failure_affects_only_the_backends_on_that_network() {
 /// An interface gets its address late, as with DHCP. The owner must then answer ARP on that
 /// interface for the VIPs in the interface's subnet.
 fn inside_vip_is_served_once_its_interface_gets_an_address() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, multi_network_topology());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, multi_network_topology());
     for node in ["lb1", "lb2"] {
         let host = bed.host(node);
         host.remove_address(
             THIRD_INSIDE_SEGMENT,
             host.ipv4_address(THIRD_INSIDE_SEGMENT),
-            addr::PREFIX_LENGTHS.0,
+            addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0,
         )
         .unwrap();
     }
@@ -402,7 +404,7 @@ fn inside_vip_is_served_once_its_interface_gets_an_address() {
         host.add_address(
             THIRD_INSIDE_SEGMENT,
             host.ipv4_address(THIRD_INSIDE_SEGMENT),
-            addr::PREFIX_LENGTHS.0,
+            addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0,
         )
         .unwrap();
     }
@@ -447,7 +449,7 @@ fn management_network_failure_causes_no_failover() {
     let number = addr::cluster_segment_addresses(addr::CLIENT_HOST_NUMBER);
     let links = vec![dual_stack_link(CLUSTER_SEGMENT, 0, number)];
     topology.hosts.push(HostSpec { name: "ops".into(), links, ..HostSpec::default() });
-    let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Exclusive, topology);
     let authority = CertificateAuthority::new("ours");
     let dir = bed.cluster.lab.dir().to_owned();
     std::fs::write(dir.join("ca.pem"), authority.certificate_pem()).unwrap();
@@ -476,7 +478,7 @@ fn management_network_failure_causes_no_failover() {
     let url = format!("https://{}:7801", bed.host(&other).ipv4_address(CLUSTER_SEGMENT));
     let files = [&dir.join("ca.pem"), &alice.0, &alice.1].map(|p| p.display().to_string());
     let args = ["status", "--node", &url, "--ca", &files[0], "--cert", &files[1], "--key", &files[2]];
-    bed.cluster.cli_on_host("ops", &args).unwrap().require_success("status").unwrap();
+    bed.cluster.run_cli_on_lab_host("ops", &args).unwrap().require_success("status").unwrap();
     let fetch = |port: u16, scheme: &str| {
         let url = format!("{scheme}://{}:{port}/metrics", bed.host(&owner).ipv4_address(CLUSTER_SEGMENT));
         let run_curl =

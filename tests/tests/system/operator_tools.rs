@@ -7,14 +7,14 @@ use std::time::Duration;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::send_requests;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address};
 use serde_json::Value;
 
 use crate::cluster::{start_with_lenient_health_checks, wait_until_all_backends_serve};
 
 #[test]
 fn history_survives_a_restart_of_every_daemon() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::MostlyIdle);
     let report = |bed: &TestBed, node: &str, more: &[&str]| -> Value {
         bed.cluster.run_cli_and_parse_json(node, &[&["report", "--since", "1h"], more].concat()).unwrap()
     };
@@ -104,7 +104,7 @@ fn history_survives_a_restart_of_every_daemon() {
 /// client connections.
 #[test]
 fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
-    let bed = start_with_lenient_health_checks(MachineUsage::MostlyIdle);
+    let bed = start_with_lenient_health_checks(TestCpuDemand::MostlyIdle);
     let report =
         || -> Value { bed.cluster.run_cli_and_parse_json("lb1", &["report", "--service", "web"]).unwrap() };
     let connections = |report: &Value| report["services"][0]["traffic"]["connections"].as_u64().unwrap_or(0);
@@ -162,7 +162,7 @@ fn bash_completions(bed: &TestBed, words: &str) -> String {
 
 #[test]
 fn cli_shows_machines_and_nodes_and_completes_in_the_shell() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::MostlyIdle);
     let address = bed.host("be1").ipv4_address(SERVICE_SEGMENT).to_string();
     let machine = |bed: &TestBed| -> Value {
         bed.cluster.run_cli_and_parse_json("wit", &["machine", "show", &address]).unwrap()

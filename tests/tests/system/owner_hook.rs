@@ -16,10 +16,10 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::http;
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{MachineUsage, TestBed, vip, with_data_path, with_tolerant_health_checks};
+use komainu_tests::{TestBed, TestCpuDemand, vip, with_data_path, with_tolerant_health_checks};
 use nix::sys::signal::Signal;
 
 use self::cloud::{InjectedFailure, SimulatedCloud};
@@ -134,7 +134,7 @@ fn wait_until_all_groups_respond(bed: &TestBed) {
     }
 }
 
-fn wait_for_addresses_at(cloud: &SimulatedCloud, group: &str, at: &str) {
+fn wait_for_cloud_address_holder(cloud: &SimulatedCloud, group: &str, at: &str) {
     wait_for("the addresses to move", CLUSTER_STATE_WAIT_TIMEOUT, || match cloud.address_holder(group) {
         Some(holder) if holder == at => Ok(()),
         holder => Err(format!("{group} is at {holder:?}, not at {at}")),
@@ -201,7 +201,7 @@ fn owner_hooks_move_cloud_addresses_to_the_owner() {
 }
 
 fn check_addresses_follow_the_owner() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let cloud = start_simulated_cloud(&bed);
     let slow = std::env::var(API_DELAY_ENV_VAR).map_or(2500, |ms| ms.parse().unwrap());
     let slow = Duration::from_millis(slow);
@@ -212,7 +212,7 @@ fn check_addresses_follow_the_owner() {
     let second = bed.other_balancer(&first);
     for (group, _) in VIP_GROUP_CLOUD_PROVIDERS {
         switch_over_group(&bed, group, &first);
-        wait_for_addresses_at(&cloud, group, &first);
+        wait_for_cloud_address_holder(&cloud, group, &first);
     }
     wait_until_all_groups_respond(&bed);
     assert_hooks_fail_without_api_access(&bed, &cloud);
@@ -220,7 +220,8 @@ fn check_addresses_follow_the_owner() {
 
     // During a planned switchover with a slow cloud API, the former owner keeps forwarding.
     let streams = VIP_GROUP_CLOUD_PROVIDERS.map(|(group, _)| {
-        let stream = UdpStream::start(bed.client(), echo_address(group), StreamSpec::default()).unwrap();
+        let stream =
+            UdpStream::start(bed.client(), echo_address(group), UdpStreamSettings::default()).unwrap();
         assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{group}: {:?}", stream.report());
         stream
     });
@@ -233,7 +234,7 @@ fn check_addresses_follow_the_owner() {
     }
     wait_for_warning(&bed, &first, "addresses_moving", "outside", true);
     for (group, _) in VIP_GROUP_CLOUD_PROVIDERS {
-        wait_for_addresses_at(&cloud, group, &second);
+        wait_for_cloud_address_holder(&cloud, group, &second);
     }
     wait_for_warning(&bed, &first, "addresses_moving", "", false);
     // The former owner keeps forwarding for a grace period after the addresses have moved. Wait
@@ -262,11 +263,11 @@ fn check_addresses_follow_the_owner() {
     let called = || cloud.has_pending_call_from(&first).then_some(()).ok_or_else(|| "none".to_owned());
     wait_for("the former owner's API call", CLUSTER_STATE_WAIT_TIMEOUT, called).unwrap();
     switch_over_group(&bed, "web", &second);
-    wait_for_addresses_at(&cloud, "web", &second);
+    wait_for_cloud_address_holder(&cloud, "web", &second);
     assert!(cloud.has_pending_call_from(&first));
     cloud.complete_calls_from(&first);
     let late = Instant::now();
-    wait_for_addresses_at(&cloud, "web", &second);
+    wait_for_cloud_address_holder(&cloud, "web", &second);
     println!("a late API call was corrected within {:?}", late.elapsed());
     phase("late call");
 
@@ -277,9 +278,9 @@ fn check_addresses_follow_the_owner() {
     cloud.delay_calls_from(&first, Duration::ZERO);
     select_cloud_provider_hook(&bed, "web6", "aws");
     switch_over_group(&bed, "web6", &first);
-    wait_for_addresses_at(&cloud, "web6", &first);
+    wait_for_cloud_address_holder(&cloud, "web6", &first);
     switch_over_group(&bed, "web6", &second);
-    wait_for_addresses_at(&cloud, "web6", &second);
+    wait_for_cloud_address_holder(&cloud, "web6", &second);
     wait_until_all_groups_respond(&bed);
     phase("IPv6 by AWS");
 
@@ -296,7 +297,7 @@ fn check_addresses_follow_the_owner() {
     ] {
         cloud.queue_failures(failures);
         switch_over_group(&bed, group, &first);
-        wait_for_addresses_at(&cloud, group, &first);
+        wait_for_cloud_address_holder(&cloud, group, &first);
         assert_eq!(cloud.queued_failures(), 0, "{group}");
     }
     phase("refusals");
@@ -304,7 +305,7 @@ fn check_addresses_follow_the_owner() {
     // A missing owner hook raises a warning, and clients are still served.
     select_cloud_provider_hook(&bed, "web", "gone");
     wait_for_warning(&bed, &second, "owner_hook_unconfirmed", "web", true);
-    let stream = UdpStream::start(bed.client(), echo_address("web"), StreamSpec::default()).unwrap();
+    let stream = UdpStream::start(bed.client(), echo_address("web"), UdpStreamSettings::default()).unwrap();
     assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
 }
 
@@ -341,7 +342,7 @@ impl Rng {
 #[ignore = "takes 8 s for each of KOMAINU_MOVES rounds"]
 fn cloud_addresses_reach_the_owner_after_random_faults() {
     let mut random = Rng::new();
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let cloud = start_simulated_cloud(&bed);
     bed.form_cluster(build_cluster_config);
     let mut longest = Duration::ZERO;

@@ -7,8 +7,8 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::vip_monitor::VipClaimLog;
 use komainu_tests::{
-    DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, standard_web_cluster_config,
-    toml_with_extra_service, vip,
+    GROUP_NAME, LONG_LEASE_AND_ELECTION_TOML, PEER_EXITED_LOG_MESSAGE, TestBed, TestCpuDemand,
+    standard_web_cluster_config, toml_with_extra_service, vip,
 };
 
 /// A wait that is longer than a node takes to enter standalone mode automatically.
@@ -22,7 +22,7 @@ fn start_pair(policy: &str) -> TestBed {
 
 fn start_pair_with_timing(policy: &str, timing: &str) -> TestBed {
     let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };
-    let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Exclusive, topology);
     let gateway = bed.client().ipv4_address(SERVICE_SEGMENT);
     for node in ["lb1", "lb2"] {
         bed.cluster.append_node_config(node, timing).unwrap();
@@ -177,14 +177,14 @@ fn nodes_with_different_keys_never_both_serve_and_report_the_mismatch() {
 /// election timeouts of several seconds to make such a wait visible.
 #[test]
 fn owner_does_not_wait_for_a_gracefully_stopped_standby() {
-    let mut bed = start_pair_with_timing("availability", LONG_LEASE_TIMING);
+    let mut bed = start_pair_with_timing("availability", LONG_LEASE_AND_ELECTION_TOML);
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
     let stream = bed.start_udp_stream();
     let ended = Instant::now();
     assert!(bed.cluster.terminate(&other, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     wait_for_standalone_mode(&bed, &owner, true);
-    bed.cluster.wait_for_log_line(&owner, &[DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.wait_for_log_line(&owner, &[PEER_EXITED_LOG_MESSAGE], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Wait for 2000 replies, which takes two seconds. The lease that the owner held when its peer
     // stopped has expired by then.
     assert!(stream.wait_for_replies(2000, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());

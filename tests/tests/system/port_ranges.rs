@@ -13,7 +13,7 @@ use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, toml_with_extra_service, vip};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, toml_with_extra_service, vip};
 use serde_json::Value;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -81,7 +81,7 @@ fn port_range_config(lab: &Lab) -> ClusterConfigBuilder {
 
 /// Starts a cluster that forwards to the backends of [`port_range_config`].
 fn start_port_range_cluster() -> TestBed {
-    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_BACKEND_NETWORK, port_range_config);
+    let bed = TestBed::start(TestCpuDemand::Shared, TOPOLOGY_WITH_BACKEND_NETWORK, port_range_config);
     for family in [0, 1] {
         wait_for_backends(bed.client(), (vip(family), HTTP_PORT).into(), 3);
     }
@@ -282,7 +282,7 @@ komainu_tests::system_on_every_lane!(
 
 #[test]
 fn cli_shows_port_ranges_and_rejects_invalid_ones() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let range = |first: u16, last: u16| {
         toml_with_extra_service(&bed.cluster.lab, |s| {
             (s.port_range_end, s.extra_toml) = (Some(last), "scheduler = \"source_ip\"".to_owned());

@@ -17,7 +17,7 @@ use komainu_lab::traffic::http::get;
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
 use komainu_tests::https::{self, HttpsConnection, RequestRepeater, check_connections_survive_switchovers};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, TestBed, http_address, standard_web_cluster_config, vip,
+    GROUP_NAME, TestBed, TestCpuDemand, http_address, standard_web_cluster_config, vip,
     with_tolerant_health_checks,
 };
 
@@ -174,7 +174,7 @@ fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
         ))
     };
     let (mut bed, _) = http_service::start_cluster_with_machine_usage(
-        MachineUsage::Exclusive,
+        TestCpuDemand::Exclusive,
         &[SITE_HOST_NAME],
         |_| (),
         document,

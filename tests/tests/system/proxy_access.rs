@@ -291,7 +291,7 @@ fn assert_expired_certificate_is_reported(bed: &TestBed, authority: &Certificate
 
 /// Runs `komainu check` on `lb1` and returns the output line about HAProxy. A fake HAProxy reports
 /// `version`. `None` simulates a missing HAProxy.
-fn haproxy_check_line(bed: &TestBed, version: Option<&str>) -> String {
+fn preflight_output_about_haproxy(bed: &TestBed, version: Option<&str>) -> String {
     let sbin = bed.cluster.lab.dir().join("other-sbin");
     let _ = fs::remove_dir_all(&sbin);
     fs::create_dir(&sbin).unwrap();
@@ -370,11 +370,14 @@ fn access_control_is_enforced_and_cannot_be_bypassed() {
     }
     assert_invalid_settings_are_rejected(&bed, &access_control_config(&bed.cluster.lab, &staff).to_toml());
 
-    assert!(haproxy_check_line(&bed, Some("2.6.12-1")).starts_with("ok    haproxy: HAProxy 2.6.12 is"));
+    assert!(
+        preflight_output_about_haproxy(&bed, Some("2.6.12-1"))
+            .starts_with("ok    haproxy: HAProxy 2.6.12 is")
+    );
     for (version, words) in
         [(None, "is not installed, so this node cannot serve"), (Some("2.2.9"), "2.2.9 is too old")]
     {
-        let reported = haproxy_check_line(&bed, version);
+        let reported = preflight_output_about_haproxy(&bed, version);
         assert!(reported.starts_with("warn") && reported.contains(words), "{reported}");
     }
 

@@ -20,7 +20,7 @@ const WEB_PAGE_BACKEND_PORT: u16 = 9500;
 const WEBSOCKET_PORT: u16 = 9200;
 /// The TLS 1.2 ciphers of Mozilla's intermediate profile
 /// (wiki.mozilla.org/Security/Server_Side_TLS, 5.7), and the TLS 1.3 ciphers.
-const INTERMEDIATE_CIPHERS: [&str; 12] = [
+const MOZILLA_INTERMEDIATE_CIPHERS: [&str; 12] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
@@ -158,6 +158,9 @@ fn testssl_reports_no_weakness() {
     let ciphers = finding("FS_ciphers");
     assert!(ciphers.split_whitespace().count() >= 6, "{ciphers}");
     for cipher in ciphers.split_whitespace() {
-        assert!(INTERMEDIATE_CIPHERS.contains(&cipher), "{cipher} is not in Mozilla's intermediate profile");
+        assert!(
+            MOZILLA_INTERMEDIATE_CIPHERS.contains(&cipher),
+            "{cipher} is not in Mozilla's intermediate profile"
+        );
     }
 }

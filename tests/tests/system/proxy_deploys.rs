@@ -11,12 +11,12 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, grpc, http_service, vip};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, grpc, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// The number of backends that are replaced, one at a time.
-const BACKEND_REPLACEMENTS: u16 = 30;
+const BACKEND_REPLACEMENT_COUNT: u16 = 30;
 /// The number of WebSockets that the test initially opens to the two backends that are never
 /// replaced. It opens one more WebSocket with each backend replacement.
 const INITIAL_WEBSOCKET_COUNT: usize = 100;
@@ -25,7 +25,7 @@ const FIRST_BACKEND_PORT: u16 = 9500;
 /// The ports of three services. The first uses a sticky cookie, the second uses source IP hashing,
 /// and the third has HTTP/2 backends.
 const SHOP_PORT: u16 = 8081;
-const SOURCE_IP_PORT: u16 = 8082;
+const SOURCE_IP_HASH_SERVICE_PORT: u16 = 8082;
 const H2_PORT: u16 = 8083;
 /// The number of backends that the source IP service has at any time.
 const SOURCE_IP_SERVICE_BACKEND_COUNT: u16 = 4;
@@ -36,7 +36,7 @@ static SLOW_REQUEST_CONCURRENCY: [AtomicUsize; 2] = [AtomicUsize::new(0), Atomic
 /// Returns the cluster configuration after `step` backend replacements. In the service `shop`, the
 /// newest backend takes requests while its predecessor drains. The HTTP/2 backend is added after
 /// the last replacement.
-fn config_after_replacements(lab: &Lab, step: u16) -> String {
+fn config_after_backend_replacements(lab: &Lab, step: u16) -> String {
     let service = |name: &str, port, extra: String, backends| Service {
         extra_toml: extra,
         health_toml: "type = \"none\"".to_owned(),
@@ -54,12 +54,13 @@ fn config_after_replacements(lab: &Lab, step: u16) -> String {
     );
     let all = (step..step + SOURCE_IP_SERVICE_BACKEND_COUNT)
         .map(|i| server(format!("h{i}"), FIRST_BACKEND_PORT + i));
-    let calls = (step > BACKEND_REPLACEMENTS).then(|| server("calls".to_owned(), FIRST_BACKEND_PORT - 3));
+    let calls =
+        (step > BACKEND_REPLACEMENT_COUNT).then(|| server("calls".to_owned(), FIRST_BACKEND_PORT - 3));
     let h2 = "[service.http]\nbackend_protocol = \"h2\"\n".to_owned();
     let text = ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(service("shop", SHOP_PORT, shop, staying.chain(coming).collect()))
-        .with_service(service("hashed", SOURCE_IP_PORT, hashed, all.collect()))
+        .with_service(service("hashed", SOURCE_IP_HASH_SERVICE_PORT, hashed, all.collect()))
         .with_service(service("calls", H2_PORT, h2, calls.into_iter().collect()))
         .to_toml();
     let old = format!("name = \"v{}\"\n", step.wrapping_sub(1));
@@ -159,34 +160,35 @@ fn check_echo(mut socket: &TcpStream) -> io::Result<()> {
 /// Sends a request to the source IP service from a client whose address ends in `client`.
 fn request_from_client(bed: &TestBed, client: u16, path: &str) -> String {
     let before = format!("PROXY TCP4 203.0.113.{client} 192.0.2.100 1000 80\r\n");
-    let answer = send_request(bed, SOURCE_IP_PORT, &before, path, "").unwrap();
+    let answer = send_request(bed, SOURCE_IP_HASH_SERVICE_PORT, &before, path, "").unwrap();
     answer.split_once("\r\n\r\n").map(|(_, text)| text.to_owned()).unwrap_or(answer)
 }
 
 #[test]
 fn thirty_backends_are_replaced_without_restarting_the_proxy() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
-    (FIRST_BACKEND_PORT - 2..=FIRST_BACKEND_PORT + BACKEND_REPLACEMENTS + SOURCE_IP_SERVICE_BACKEND_COUNT)
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
+    (FIRST_BACKEND_PORT - 2
+        ..=FIRST_BACKEND_PORT + BACKEND_REPLACEMENT_COUNT + SOURCE_IP_SERVICE_BACKEND_COUNT)
         .for_each(|port| start_backend(bed.host("be1"), port));
     grpc::start_health_service(bed.host("be1"), FIRST_BACKEND_PORT - 3);
     bed.cluster.start_all().unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let apply = |bed: &TestBed, step| {
         bed.cluster
-            .try_apply_config("lb1", &config_after_replacements(&bed.cluster.lab, step))
+            .try_apply_config("lb1", &config_after_backend_replacements(&bed.cluster.lab, step))
             .unwrap()
             .require_success("apply")
             .unwrap();
     };
     apply(&bed, 0);
     ["lb1", "lb2"].iter().for_each(|node| http_service::wait_for_proxy_up(&bed, node, 1));
-    http_service::wait_for_owner_proxy(&bed, "shop", vip(0));
+    http_service::wait_until_owner_proxies_locally(&bed, "shop", vip(0));
     let owner = bed.wait_for_owner();
     let proxies = http_service::proxy_pids(&bed, &owner);
     let hold = |i: usize| open_websocket(&bed, &format!("stay{}", i % 2 + 1));
     let mut held: Vec<TcpStream> = (0..INITIAL_WEBSOCKET_COUNT).map(hold).collect();
 
-    for step in 1..=BACKEND_REPLACEMENTS {
+    for step in 1..=BACKEND_REPLACEMENT_COUNT {
         apply(&bed, step);
         wait_for("the new backend to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let answer = send_request(&bed, SHOP_PORT, "", "/", &format!("Cookie: a=1; SRV=v{step}\r\n"));
@@ -209,18 +211,18 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
 
     // A client of the draining backend stays there. A client of a removed backend gets a new
     // cookie.
-    let answer = request_with_cookie(&bed, &format!("SRV=v{}", BACKEND_REPLACEMENTS - 1));
+    let answer = request_with_cookie(&bed, &format!("SRV=v{}", BACKEND_REPLACEMENT_COUNT - 1));
     assert!(
-        answer.ends_with(&format!("\r\n{} -", FIRST_BACKEND_PORT + BACKEND_REPLACEMENTS - 1))
+        answer.ends_with(&format!("\r\n{} -", FIRST_BACKEND_PORT + BACKEND_REPLACEMENT_COUNT - 1))
             && !answer.contains("SRV="),
         "{answer}"
     );
-    let answer = request_with_cookie(&bed, &format!("SRV=v{}", BACKEND_REPLACEMENTS - 2));
+    let answer = request_with_cookie(&bed, &format!("SRV=v{}", BACKEND_REPLACEMENT_COUNT - 2));
     let is_set = |name: &str| answer.contains(&format!("ookie: SRV={name}; path=/; HttpOnly\r"));
-    assert!(["stay1", "stay2", &format!("v{BACKEND_REPLACEMENTS}")].into_iter().any(is_set), "{answer}");
+    assert!(["stay1", "stay2", &format!("v{BACKEND_REPLACEMENT_COUNT}")].into_iter().any(is_set), "{answer}");
     // During slow start the newest backend has a quarter of its weight, so it gets one in nine
     // requests.
-    let newest = format!("\r\n{} ", FIRST_BACKEND_PORT + BACKEND_REPLACEMENTS);
+    let newest = format!("\r\n{} ", FIRST_BACKEND_PORT + BACKEND_REPLACEMENT_COUNT);
     let newest = (0..27).filter(|_| request_with_cookie(&bed, "a=1").contains(&newest)).count();
     assert!((1..=5).contains(&newest), "the newest backend got {newest} of 27 requests");
 
@@ -266,7 +268,7 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
 
     // HAProxy 2 cannot add an HTTP/2 backend reliably at run time, so a new proxy process is
     // started for it.
-    apply(&bed, BACKEND_REPLACEMENTS + 1);
+    apply(&bed, BACKEND_REPLACEMENT_COUNT + 1);
     wait_for("the HTTP/2 backend to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match send_request(&bed, H2_PORT, "", "/", "") {
             Ok(answer) if answer.starts_with("HTTP/1.1 ") && !answer.contains(" 503 ") => Ok(()),

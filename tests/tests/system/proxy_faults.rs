@@ -197,7 +197,7 @@ fn old_proxy_keeps_serving_and_applies_backend_changes_if_its_replacement_fails(
 }
 
 /// Returns a wrapper script that runs a node with `directory` mounted over `/usr/sbin`.
-fn write_sbin_mount_wrapper(bed: &TestBed, directory: &Path) -> PathBuf {
+fn write_wrapper_that_mounts_sbin(bed: &TestBed, directory: &Path) -> PathBuf {
     let program = bed.cluster.lab.dir().join("komainu-elsewhere");
     let text = format!(
         "#!/bin/sh\nexec unshare --mount --propagation private sh -c 'mount --bind {} /usr/sbin && exec \"$0\" \"$@\"' {} \"$@\"\n",
@@ -230,7 +230,7 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
         fs::create_dir(&sbin).unwrap();
         fs::copy("/usr/sbin/haproxy", sbin.join("haproxy.real")).unwrap();
         write_executable(&sbin.join("haproxy"), REAL_HAPROXY_SCRIPT);
-        let program = write_sbin_mount_wrapper(bed, &sbin);
+        let program = write_wrapper_that_mounts_sbin(bed, &sbin);
         bed.cluster.set_node_binary("lb1", Some(program));
     };
     let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], prepare, build_cluster_config);

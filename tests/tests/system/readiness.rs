@@ -66,7 +66,7 @@ covering_subset! {
 }
 
 /// Returns how many scenarios of the fault matrix run at a time.
-fn matrix_job_count() -> usize {
+fn parallel_fault_scenario_count() -> usize {
     let Ok(text) = std::env::var("KOMAINU_MATRIX_JOBS") else {
         return DEFAULT_JOBS_PER_CPU * thread::available_parallelism().map_or(1, |cpus| cpus.get());
     };
@@ -96,7 +96,7 @@ fn fault_matrix() {
         }
     };
     thread::scope(|scope| {
-        for _ in 0..matrix_job_count() {
+        for _ in 0..parallel_fault_scenario_count() {
             scope.spawn(run_remaining_scenarios);
         }
     });

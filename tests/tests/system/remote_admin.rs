@@ -12,7 +12,7 @@ use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::grpc::{block_on_in_network_namespace, connect_tls};
 use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, tcp_echo_address};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, tcp_echo_address};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_checks};
@@ -27,7 +27,7 @@ const MAX_CLIENT_DELAY: Duration = Duration::from_secs(4);
 /// Starts a cluster whose balancers serve the admin API on the service network. Also returns the CA
 /// that they trust.
 fn start_cluster() -> (TestBed, CertificateAuthority) {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let ours = CertificateAuthority::new("ours");
     let dir = bed.cluster.lab.dir().to_owned();
     std::fs::write(dir.join("ca.pem"), ours.certificate_pem()).unwrap();
@@ -63,7 +63,7 @@ fn run_remote_cli(
     let paths = [ca, cert, key].map(|p| p.display().to_string());
     let mut all = args.to_vec();
     all.extend(["--node", &url, "--ca", &paths[0], "--cert", &paths[1], "--key", &paths[2]]);
-    bed.cluster.cli_on_host("client", &all).unwrap()
+    bed.cluster.run_cli_on_lab_host("client", &all).unwrap()
 }
 
 /// Waits until `node` logs that it rejected a connection from the client host for `reason`.

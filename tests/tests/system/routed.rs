@@ -13,9 +13,9 @@ use komainu_lab::process::Process;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::get;
-use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamReport, UdpStreamSettings};
 use komainu_tests::bird::{self, ROUTED_VIPS};
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand};
 use nix::sys::signal::Signal;
 
 mod lost_traffic;
@@ -79,10 +79,10 @@ fn measure_ownership_change(
     bed: &mut TestBed,
     what: &str,
     change: impl FnOnce(&mut TestBed, &str) -> Instant,
-) -> StreamReport {
+) -> UdpStreamReport {
     let before = bed.wait_for_owner();
     let to: SocketAddr = (ROUTED_VIPS[0], ECHO_PORT).into();
-    let stream = UdpStream::start(bed.host("far"), to, StreamSpec::default()).unwrap();
+    let stream = UdpStream::start(bed.host("far"), to, UdpStreamSettings::default()).unwrap();
     assert!(
         stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
         "{what}: no replies: {:?}",
@@ -105,7 +105,7 @@ fn measure_ownership_change(
 #[test]
 fn bgp_routes_follow_the_owner_of_a_vip() {
     let mut bed = TestBed::new_stopped(
-        MachineUsage::Exclusive,
+        TestCpuDemand::Exclusive,
         StandardTopology { has_remote_client: true, ..StandardTopology::default() },
     );
     let mut birds: BTreeMap<String, Process> = BTreeMap::new();

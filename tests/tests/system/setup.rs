@@ -10,7 +10,9 @@ use komainu_lab::cluster::status::Status;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::RequestLoop;
-use komainu_tests::{GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, http_address};
+use komainu_tests::{
+    GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -19,7 +21,7 @@ use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_chec
 
 /// Returns a lab whose machines have no node file.
 pub fn unconfigured_test_bed() -> TestBed {
-    let bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     for node in bed.cluster.node_names() {
         std::fs::remove_file(bed.cluster.node_file_path(&node)).unwrap();
     }
@@ -110,7 +112,8 @@ fn one_command_per_machine_sets_up_a_pair_with_a_witness() {
     for node in ["lb1", "lb2", "wit"] {
         let url = format!("https://{}:7801", bed.host(node).ipv4_address(CLUSTER_SEGMENT));
         let args = ["status", "--node", &url, "--ca", &ca, "--cert", &cert, "--key", &key];
-        let status = bed.cluster.cli_on_host("lb2", &args).unwrap().require_success("status").unwrap();
+        let status =
+            bed.cluster.run_cli_on_lab_host("lb2", &args).unwrap().require_success("status").unwrap();
         assert!(status.stdout.contains(&owner), "{}", status.stdout);
         // The console presents a certificate from the same CA.
         let console = (bed.host(node).ipv4_address(CLUSTER_SEGMENT), 7803).into();
@@ -290,7 +293,7 @@ fn new_machine_replaces_a_dead_node_without_an_outage() {
 #[test]
 fn new_machine_replaces_a_dead_node_in_a_pair() {
     let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     let gateway = bed.client().ipv4_address(SERVICE_SEGMENT);
     for node in ["lb1", "lb2"] {
         bed.cluster.append_to_config_table(node, "service", &format!("gateway = \"{gateway}\"")).unwrap();

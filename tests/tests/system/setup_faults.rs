@@ -139,7 +139,7 @@ fn setup_without_an_ip_address_advises_configuring_the_network() {
 /// Neither clock skew nor a version mismatch prevents a machine from joining.
 #[test]
 fn setup_warns_about_clock_skew_and_a_version_mismatch() {
-    const CLOCK_SKEW_SOURCE: &str = r#"
+    const CLOCK_SKEW_SHIM_C_CODE: &str = r#"
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -152,7 +152,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     let (bed, interface, code) = start_first_machine();
     let dir = bed.cluster.lab.dir().to_owned();
     let (source, ahead) = (dir.join("ahead.c"), dir.join("ahead.so"));
-    std::fs::write(&source, CLOCK_SKEW_SOURCE).unwrap();
+    std::fs::write(&source, CLOCK_SKEW_SHIM_C_CODE).unwrap();
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-D_GNU_SOURCE", "-o"]).arg(&ahead).arg(&source);
     assert!(compiler.status().unwrap().success());

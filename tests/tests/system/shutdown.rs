@@ -4,7 +4,7 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 use nix::sys::signal::Signal;
 
 /// A graceful shutdown cannot finish if no other node can take over. A second signal then ends the
@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 #[test]
 fn second_signal_terminates_the_node_immediately() {
     for (first, second) in [(Signal::SIGTERM, Signal::SIGTERM), (Signal::SIGINT, Signal::SIGINT)] {
-        let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+        let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
         let owner = bed.wait_for_owner();
         // Prolong the shutdown with an admin API request whose body never arrives. The node waits
         // two seconds for that request, in addition to one second for its peers.

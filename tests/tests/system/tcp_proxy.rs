@@ -117,7 +117,7 @@ impl Fixture {
     /// Waits until the owner's proxy accepts connections and has a backend.
     fn wait_until_served(&self) {
         wait_for("the TLS service to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
-            clients::tls_greeting(&self.test_bed).map_err(|e| e.to_string())
+            clients::fetch_backend_greeting_over_tls(&self.test_bed).map_err(|e| e.to_string())
         })
         .unwrap();
     }

@@ -11,10 +11,10 @@ use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{download, send_requests};
 use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::pinger::Pingers;
-use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::{Host, Lab};
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, vip, with_tolerant_health_checks,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip, with_tolerant_health_checks,
 };
 
 const SYSLOG_PORT: u16 = 514;
@@ -110,7 +110,7 @@ fn backend_count_for_mode(mode: &str) -> usize {
 /// Starts a cluster that forwards to every backend of `document`, which is a variant of
 /// [`standard_web_cluster_config`].
 pub(crate) fn start_forwarding_cluster(
-    machine: MachineUsage,
+    machine: TestCpuDemand,
     document: impl FnOnce(&Lab) -> ClusterConfigBuilder,
 ) -> TestBed {
     let bed = TestBed::start(machine, StandardTopology::default(), document);
@@ -123,7 +123,7 @@ pub(crate) fn start_forwarding_cluster(
 /// Starts a cluster that forwards to every backend of [`standard_web_cluster_config`], with health checks that
 /// tolerate a busy test machine.
 pub(crate) fn start_web_with_lenient_checks() -> TestBed {
-    start_forwarding_cluster(MachineUsage::Shared, |lab| {
+    start_forwarding_cluster(TestCpuDemand::Shared, |lab| {
         with_lenient_health_checks(standard_web_cluster_config(lab))
     })
 }
@@ -132,7 +132,7 @@ pub(crate) fn start_web_with_lenient_checks() -> TestBed {
 /// that tolerate a busy test machine.
 pub(crate) fn start_all_modes_cluster() -> TestBed {
     let document = |lab: &Lab| with_lenient_health_checks(all_forwarding_modes_config(lab));
-    let bed = TestBed::start(MachineUsage::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
+    let bed = TestBed::start(TestCpuDemand::Shared, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
     wait_until_all_modes_forward(bed.client());
     bed
 }
@@ -188,7 +188,7 @@ fn check_all_services(bed: &TestBed, client: &Host) {
             let ends = talks.stop();
             assert!(ends.iter().all(|c| c.error.is_none()), "{what}: {ends:?}");
 
-            let spec = StreamSpec { flow_count: UDP_FLOW_COUNT, ..StreamSpec::default() };
+            let spec = UdpStreamSettings { flow_count: UDP_FLOW_COUNT, ..UdpStreamSettings::default() };
             let stream = UdpStream::start(client, at, spec).unwrap();
             assert!(
                 stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
@@ -226,7 +226,7 @@ fn download_of_100_mib_arrives_intact_in_every_mode() {
 
 fn vip_answers_icmp_echo_requests() {
     let bed = TestBed::start(
-        MachineUsage::Shared,
+        TestCpuDemand::Shared,
         StandardTopology { has_remote_client: true, ..StandardTopology::default() },
         standard_web_cluster_config,
     );
@@ -273,7 +273,7 @@ fn fragmented_datagrams_are_answered_in_every_mode() {
 /// Regression test: a host sends all its logs from one address and port, so they all went to one
 /// backend regardless of the scheduler.
 fn per_datagram_scheduling_spreads_one_sender_over_all_backends() {
-    let bed = TestBed::start(MachineUsage::Shared, StandardTopology::default(), |lab| {
+    let bed = TestBed::start(TestCpuDemand::Shared, StandardTopology::default(), |lab| {
         let service = |mode, port| Service {
             extra_toml: "udp_flows = \"datagram\"".to_owned(),
             ..standard::standard_service(lab, mode, vip(0), port, "udp", mode, ECHO_PORT)
@@ -283,7 +283,7 @@ fn per_datagram_scheduling_spreads_one_sender_over_all_backends() {
             .with_service(with_tolerant_health_checks(service("dsr", ECHO_PORT)))
             .with_service(with_tolerant_health_checks(service("nat", SYSLOG_PORT)))
     });
-    let spec = StreamSpec { flow_count: 1, ..StreamSpec::default() };
+    let spec = UdpStreamSettings { flow_count: 1, ..UdpStreamSettings::default() };
     let stream = UdpStream::start(bed.client(), (vip(0), ECHO_PORT).into(), spec).unwrap();
     assert!(stream.wait_for_replies(1000, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let report = stream.stop();

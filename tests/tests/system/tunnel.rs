@@ -14,7 +14,7 @@ use komainu_lab::traffic::http::{send_requests, upload};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 
 mod linux;
 mod path_mtu;
@@ -74,7 +74,7 @@ fn tunnel_backends_in_another_network_reply_directly_to_clients() {
         has_remote_client: true,
         ..StandardTopology::default()
     };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     // The user-space tunnel endpoint does not accept packets with offloaded checksums.
     bed.client().disable_checksum_offload().unwrap();
     let mut ends = BTreeMap::new();

@@ -8,14 +8,14 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test, w
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::traffic::http::RequestLoop;
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, vip, with_tolerant_health_checks,
+    RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, vip, with_tolerant_health_checks,
 };
 
 use crate::cluster::{start_with_lenient_health_checks, web_config_with_lenient_checks};
 
 #[test]
 fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up() {
-    let mut bed = start_with_lenient_health_checks(MachineUsage::Shared);
+    let mut bed = start_with_lenient_health_checks(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     // `upgrade --check` passes only after the standby has received the owner's flows.
     let plan = wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -114,7 +114,7 @@ fn copy_binary_with_build_id(bed: &TestBed, build: &str) -> PathBuf {
 
 #[test]
 fn upgrade_is_rejected_while_another_node_is_down() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let standby = bed.other_balancer(&owner);
     bed.cluster.sigkill(&standby);

@@ -13,7 +13,7 @@ use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::{Host, Lab};
 use komainu_tests::http_service::{self, assert_response_ends_with};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, TestBed, standard_web_cluster_config, toml_with_extra_service, vip,
+    GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config, toml_with_extra_service, vip,
 };
 use serde_json::Value;
 
@@ -84,7 +84,7 @@ fn run_on_host(host: &Host, program: &str, args: &[&str]) {
 /// forwarding mode. A service that cannot be probed shows no probe result.
 #[test]
 fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
-    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, StandardTopology::default());
     for node in ["lb1", "lb2", "wit"] {
         bed.cluster
             .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
@@ -214,7 +214,7 @@ fn vip_probe_detects_a_firewall_that_blocks_the_proxy() {
 /// reachable. The nodes have a separate cluster network, and the service network has no gateway.
 #[test]
 fn owner_with_a_blocked_switch_port_is_replaced_and_does_not_preempt() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let owner = bed.wait_for_owner();
     let plain = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let head = format!("[[group]]\nprefer = \"{owner}\"\npreempt = true\npreempt_delay_ms = 200\n");

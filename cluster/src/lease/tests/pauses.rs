@@ -4,11 +4,11 @@ use super::*;
 
 /// Returns node 1, which is the leader and owns a group. Node 2 has acknowledged the heartbeat that
 /// node 1 sent at 300 ms.
-fn owner_node() -> LeaseCore {
+fn owner_node() -> LeaseStateMachine {
     let mut p = leader_node();
     assign_group(&mut p, 1, 1);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(301), 1, 4, at_ms(300)), at_ms(302));
-    assert!(answers_for_any_group(&p, at_ms(379)));
+    assert!(answers_arp_for_any_group(&p, at_ms(379)));
     drain_outputs(&mut p);
     p
 }
@@ -23,10 +23,10 @@ fn detected_pause_ends_all_leases_before_any_other_output() {
     // The machine is paused at 305 ms, and 5 s pass on the peers' clocks. The machine then reads
     // the heartbeats that were queued in the network card.
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(306), 1, 4, at_ms(300)), at_ms(305));
-    assert!(answers_for_any_group(&p, at_ms(305)), "this heartbeat is too early to reveal the pause");
+    assert!(answers_arp_for_any_group(&p, at_ms(305)), "this heartbeat is too early to reveal the pause");
     assert!(!p.has_urgent_output());
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(326)), at_ms(305));
-    assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(305)));
+    assert!(p.has_urgent_output() && !answers_arp_for_any_group(&p, at_ms(305)));
     let out = drain_outputs(&mut p);
     assert!(is_cleared_lease(&out[0]), "{out:?}");
     assert!(out.iter().all(|o| !matches!(o, Output::AnnounceVips { .. })), "{out:?}");
@@ -42,7 +42,7 @@ fn detected_pause_ends_all_leases_before_any_other_output() {
     for later in [346, 1_000, 5_300] {
         receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(later), 1, 4, at_ms(304)), at_ms(306));
     }
-    assert!(!answers_for_any_group(&p, at_ms(306)) && p.lease_expires_at() == Instant::default());
+    assert!(!answers_arp_for_any_group(&p, at_ms(306)) && p.lease_expires_at() == Instant::default());
 }
 
 /// After a pause, a machine sends many heartbeats with the same timestamp, and they may be
@@ -73,7 +73,9 @@ fn new_acknowledgement_restores_the_lease_after_a_pause() {
     drain_outputs(&mut p);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(351), 1, 4, at_ms(305)), at_ms(306));
     assert!(
-        p.is_leading() && answers_for_any_group(&p, at_ms(384)) && !answers_for_any_group(&p, at_ms(385))
+        p.is_leading()
+            && answers_arp_for_any_group(&p, at_ms(384))
+            && !answers_arp_for_any_group(&p, at_ms(385))
     );
     assert!(drain_outputs(&mut p).contains(&Output::AnnounceVips { group: TEST_GROUP_ID }));
     // Node 2's clock was 1 ms behind and is now 45 ms ahead.
@@ -82,7 +84,7 @@ fn new_acknowledgement_restores_the_lease_after_a_pause() {
     assert_eq!(p.take_pause_duration(), None, "a pause must be reported only once");
     // The new clock offset does not count as another pause.
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(371)), at_ms(326));
-    assert!(answers_for_any_group(&p, at_ms(326)));
+    assert!(answers_arp_for_any_group(&p, at_ms(326)));
 }
 
 #[test]
@@ -99,13 +101,13 @@ fn follower_ignores_grants_from_before_its_pause() {
         ..leader_heartbeat(1, 4, sent)
     };
     receive_heartbeat(&mut p, grant(at_ms(300), at_ms(301)), at_ms(302));
-    assert!(answers_for_any_group(&p, at_ms(302)));
+    assert!(answers_arp_for_any_group(&p, at_ms(302)));
     receive_heartbeat(&mut p, grant(at_ms(303), at_ms(324)), at_ms(304));
-    assert!(!answers_for_any_group(&p, at_ms(304)), "a pause of at least 20 ms must end the lease");
+    assert!(!answers_arp_for_any_group(&p, at_ms(304)), "a pause of at least 20 ms must end the lease");
     receive_heartbeat(&mut p, grant(at_ms(303), at_ms(344)), at_ms(305));
-    assert!(!answers_for_any_group(&p, at_ms(305)), "a grant from before the pause must be ignored");
+    assert!(!answers_arp_for_any_group(&p, at_ms(305)), "a grant from before the pause must be ignored");
     receive_heartbeat(&mut p, grant(at_ms(305), at_ms(364)), at_ms(306));
-    assert!(answers_for_any_group(&p, at_ms(306)));
+    assert!(answers_arp_for_any_group(&p, at_ms(306)));
 }
 
 /// Congestion, a busy CPU, clock slewing and a paused or restarted peer must not be mistaken for a
@@ -118,13 +120,13 @@ fn network_delay_and_peer_restarts_are_not_detected_as_pauses() {
         receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(sent), 1, 4, at_ms(sent - 60)), at_ms(sent + 50));
     }
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(579), 1, 4, at_ms(578)), at_ms(580));
-    assert!(answers_for_any_group(&p, at_ms(580)));
+    assert!(answers_arp_for_any_group(&p, at_ms(580)));
     // Node 2 is paused for 3 s, so its clock is behind from then on.
     for sent in (600..900).step_by(20) {
         let now = at_ms(sent + 3_000);
         receive_heartbeat(&mut p, ack_heartbeat(3, now, 1, 4, now), now);
         receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(sent), 1, 4, now), now);
-        assert!(answers_for_any_group(&p, now));
+        assert!(answers_arp_for_any_group(&p, now));
     }
     // Node 3 restarts on a machine with a much longer uptime.
     let mut other = ack_heartbeat(3, at_ms(1_000_000), 1, 4, at_ms(3_890));
@@ -175,7 +177,7 @@ fn heartbeat_from_a_successor_ends_the_lease() {
     // The heartbeat comes from the leader of a later term.
     let mut p = owner_node();
     receive_heartbeat(&mut p, leader_heartbeat(2, 5, at_ms(302)), at_ms(303));
-    assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
+    assert!(p.has_urgent_output() && !answers_arp_for_any_group(&p, at_ms(303)));
     // The heartbeat comes from a node that holds the group under a later epoch.
     let mut p = owner_node();
     receive_heartbeat(
@@ -186,7 +188,7 @@ fn heartbeat_from_a_successor_ends_the_lease() {
         },
         at_ms(303),
     );
-    assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
+    assert!(p.has_urgent_output() && !answers_arp_for_any_group(&p, at_ms(303)));
     let mut p = owner_node();
     receive_heartbeat(
         &mut p,
@@ -196,7 +198,7 @@ fn heartbeat_from_a_successor_ends_the_lease() {
         },
         at_ms(303),
     );
-    assert!(answers_for_any_group(&p, at_ms(303)), "a lease under the same epoch must not end this one");
+    assert!(answers_arp_for_any_group(&p, at_ms(303)), "a lease under the same epoch must not end this one");
 }
 
 /// Regression test from the simulation: while this machine was paused, a peer restarted and took
@@ -208,12 +210,12 @@ fn ignored_heartbeat_from_a_successor_still_ends_the_lease() {
     let mut p = owner_node();
     let first = started_meanwhile(leader_heartbeat(2, 5, at_ms(303)));
     assert_eq!(p.handle_heartbeat(node_address(2), first, at_ms(303)), Err(HeartbeatIgnoreReason::Outdated));
-    assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
+    assert!(p.has_urgent_output() && !answers_arp_for_any_group(&p, at_ms(303)));
     let mut p = owner_node();
     let held = vec![(GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: 2 }, duration_ms(60))];
     let first = started_meanwhile(Heartbeat { held_leases: held, ..heartbeat_from(2, at_ms(303)) });
     assert_eq!(p.handle_heartbeat(node_address(2), first, at_ms(303)), Err(HeartbeatIgnoreReason::Outdated));
-    assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
+    assert!(p.has_urgent_output() && !answers_arp_for_any_group(&p, at_ms(303)));
 }
 
 /// Regression test from the simulation: after an election, the next heartbeat from any node made
@@ -227,7 +229,7 @@ fn grants_of_the_previous_leader_are_ignored_after_an_election() {
         Err(HeartbeatIgnoreReason::Outdated)
     );
     receive_heartbeat(&mut p, heartbeat_from(3, at_ms(304)), at_ms(304));
-    assert!(!answers_for_any_group(&p, at_ms(304)), "the previous leader must not renew its own lease");
+    assert!(!answers_arp_for_any_group(&p, at_ms(304)), "the previous leader must not renew its own lease");
 
     let grant = |stamp, sent| Heartbeat {
         lease_grants: vec![OWNERSHIP_EPOCH_1],
@@ -242,14 +244,14 @@ fn grants_of_the_previous_leader_are_ignored_after_an_election() {
     assign_group(&mut p, 2, 1);
     receive_heartbeat(&mut p, heartbeat_from(3, at_ms(299)), at_ms(300));
     receive_heartbeat(&mut p, grant(at_ms(300), at_ms(301)), at_ms(302));
-    assert!(answers_for_any_group(&p, at_ms(302)));
+    assert!(answers_arp_for_any_group(&p, at_ms(302)));
     let elected = Heartbeat { instance_id: 999, ..leader_heartbeat(3, 5, at_ms(303)) };
     assert_eq!(
         p.handle_heartbeat(node_address(3), elected, at_ms(303)),
         Err(HeartbeatIgnoreReason::Outdated)
     );
     receive_heartbeat(&mut p, grant(at_ms(302), at_ms(304)), at_ms(304));
-    assert!(!answers_for_any_group(&p, at_ms(304)), "a grant from the previous leader must be ignored");
+    assert!(!answers_arp_for_any_group(&p, at_ms(304)), "a grant from the previous leader must be ignored");
 }
 
 /// Regression test from the simulation: a late heartbeat from a peer's previous process erased the
@@ -279,16 +281,16 @@ fn unnoticed_loss_of_one_group_ends_all_leases() {
     assert_eq!(p.leases().filter(|(_, l)| l.answer_arp_until > at_ms(301)).count(), 2);
     let held = vec![(GroupOwnership { group: OTHER_GROUP, ownership_epoch: 2 }, duration_ms(60))];
     receive_heartbeat(&mut p, Heartbeat { held_leases: held, ..heartbeat_from(2, at_ms(302)) }, at_ms(303));
-    assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
+    assert!(p.has_urgent_output() && !answers_arp_for_any_group(&p, at_ms(303)));
 }
 
 #[test]
 fn raft_message_from_a_newer_leader_ends_the_lease() {
     let mut p = owner_node();
     p.record_election(4);
-    assert!(answers_for_any_group(&p, at_ms(303)), "the node's own election must not end its lease");
+    assert!(answers_arp_for_any_group(&p, at_ms(303)), "the node's own election must not end its lease");
     p.record_election(5);
-    assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
+    assert!(p.has_urgent_output() && !answers_arp_for_any_group(&p, at_ms(303)));
 }
 
 /// The former owner may have kept answering ARP or neighbour discovery requests until it learned of
@@ -301,7 +303,7 @@ fn addresses_are_announced_again_when_the_former_owner_returns() {
     assign_group(&mut p, 1, 2);
     receive_heartbeat(&mut p, ack_heartbeat(3, at_ms(420), 1, 4, at_ms(419)), at_ms(421));
     assert!(drain_outputs(&mut p).contains(&Output::AnnounceVips { group: TEST_GROUP_ID }));
-    let announces = |p: &mut LeaseCore, b: Heartbeat, now| {
+    let announces = |p: &mut LeaseStateMachine, b: Heartbeat, now| {
         receive_heartbeat(p, b, now);
         drain_outputs(p).contains(&Output::AnnounceVips { group: TEST_GROUP_ID })
     };

@@ -4,7 +4,7 @@ use komainu_proto::diagnostics::EventData;
 
 use super::*;
 
-fn configured_document(edit: impl FnOnce(&mut Service)) -> Document {
+fn test_config_with_edited_service(edit: impl FnOnce(&mut Service)) -> Document {
     let mut document = three_backend_document();
     document.services[0].scheduler = Scheduler::ActiveBackup;
     edit(&mut document.services[0]);
@@ -13,7 +13,7 @@ fn configured_document(edit: impl FnOnce(&mut Service)) -> Document {
 
 fn active_backup_state_machine(edit: impl FnOnce(&mut Service)) -> TestStateMachine {
     let mut m = TestStateMachine::new();
-    m.apply_document(configured_document(edit));
+    m.apply_document(test_config_with_edited_service(edit));
     m.mark_all_backends_up();
     m
 }
@@ -35,7 +35,7 @@ fn assert_backends_in_use(m: &TestStateMachine, new: &[&str], open: &[&str]) {
 fn first_backend_becomes_active_even_if_another_passes_its_check_earlier() {
     for (first_result, active) in [(Health::Up, "be1"), (Health::Down, "be2")] {
         let mut m = TestStateMachine::new();
-        m.apply_document(configured_document(|_| {}));
+        m.apply_document(test_config_with_edited_service(|_| {}));
         m.set_health("be2", Health::Up);
         assert_backends_in_use(&m, &[], &[]);
         m.set_health("be1", first_result);
@@ -95,7 +95,7 @@ fn active_backend_survives_configuration_changes_and_a_new_owner() {
     m.assign_owner("web", 2);
     m.set_health("be2", Health::Unknown);
     m.set_health("be2", Health::Up);
-    m.apply_document(configured_document(|s| {
+    m.apply_document(test_config_with_edited_service(|s| {
         s.backends.reverse();
         s.backends[1].name = "renamed".into();
         s.backends.insert(0, test_backend("be4", 4));
@@ -111,7 +111,7 @@ fn active_backend_survives_configuration_changes_and_a_new_owner() {
 #[test]
 fn all_vips_of_a_service_use_the_same_active_backend() {
     let mut m = TestStateMachine::new();
-    let mut document = configured_document(|s| {
+    let mut document = test_config_with_edited_service(|s| {
         s.vips = vec![s.vip, ip("2001:db8::64")];
         for (at, backend) in s.backends.iter_mut().enumerate() {
             backend.addresses = vec![backend.address, ip(&format!("2001:db8:1::{}", at + 1))];
@@ -142,15 +142,15 @@ fn backends_count_as_failed_only_while_fewer_than_expected_are_up() {
     assert_eq!(status(&m), (1, true));
     m.set_admin_state("be2", AdminState::Disabled);
     assert_eq!(status(&m), (0, false), "maintenance is not a failure");
-    m.apply_document(configured_document(|_| {}));
+    m.apply_document(test_config_with_edited_service(|_| {}));
     assert_eq!(status(&m), (0, true), "all backends are expected by default");
 }
 
 #[test]
 fn settings_that_contradict_the_scheduler_are_rejected() {
     let m = TestStateMachine::new();
-    let failback = configured_document(|s| (s.scheduler, s.failback) = (Scheduler::Maglev, true));
+    let failback = test_config_with_edited_service(|s| (s.scheduler, s.failback) = (Scheduler::Maglev, true));
     assert!(m.validation_errors(&failback)[0].contains("failback"));
-    let persistence = configured_document(|s| s.persistence_ms = Some(60_000));
+    let persistence = test_config_with_edited_service(|s| s.persistence_ms = Some(60_000));
     assert!(m.validation_errors(&persistence).iter().any(|p| p.contains("persistence_ms")));
 }

@@ -40,7 +40,7 @@ fn receivers_are_added_and_removed_and_outdated_reports_are_ignored() {
     m.apply_ok(put_receiver_change("ops"));
     assert_eq!(m.state.receivers()[0].trouble, "", "another address, another chance");
 
-    for i in 1..MAX_RECEIVERS {
+    for i in 1..MAX_ALERT_RECEIVERS {
         m.apply_ok(put_receiver_change(&format!("r{i}")));
     }
     assert!(m.expect_rejection(put_receiver_change("more")).to_string().contains("remove one first"));

@@ -22,23 +22,25 @@ fn backups_take_flows_only_while_no_other_backend_can() {
     assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 0, 0)]);
     m.set_health("be1", Health::Down);
     assert_eq!(m.backend_weights()[2], ("be3", 0, 0));
-    assert!(!m.web_service().is_using_backups());
+    assert!(!m.web_service().is_using_backup_backends());
     m.set_admin_state("be2", AdminState::Draining);
     assert_eq!(m.backend_weights(), [("be1", 0, 1), ("be2", 0, 1), ("be3", 1, 0)]);
     assert!(
-        m.web_service().is_using_backups() && m.web_service().keeps_existing_flows(m.backend_named("be2")),
+        m.web_service().is_using_backup_backends()
+            && m.web_service().keeps_existing_flows(m.backend_named("be2")),
         "the drained one keeps its flows"
     );
     m.set_health("be1", Health::Up);
     assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 0, 1), ("be3", 0, 0)]);
     assert!(
-        !m.web_service().is_using_backups() && m.web_service().keeps_existing_flows(m.backend_named("be3")),
+        !m.web_service().is_using_backup_backends()
+            && m.web_service().keeps_existing_flows(m.backend_named("be3")),
         "the backup keeps its flows"
     );
     // If all backends are backups, they serve normally.
     let m = state_machine_with_service(|web| web.backends.iter_mut().for_each(|b| b.backup = true));
     assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
-    assert!(!m.web_service().is_using_backups());
+    assert!(!m.web_service().is_using_backup_backends());
 }
 
 #[test]

@@ -72,7 +72,7 @@ fn config_diff_has_a_line_for_every_changed_field() {
     for (i, edit) in edits.iter().enumerate() {
         let mut d = three_backend_document();
         edit(&mut d);
-        assert!(!super::super::document::diff_document(&m.state, &d).is_empty(), "edit {i}");
+        assert!(!super::super::document::diff_against_active_config(&m.state, &d).is_empty(), "edit {i}");
     }
 }
 
@@ -80,7 +80,7 @@ fn config_diff_has_a_line_for_every_changed_field() {
 fn export_includes_admin_states_and_can_be_applied_again() {
     let mut m = TestStateMachine::with_backends_up();
     m.set_admin_state("be2", AdminState::Draining);
-    let exported = m.state.export_document();
+    let exported = m.state.export_active_config();
     let states: Vec<_> = exported.services[0].backends.iter().map(|b| b.admin).collect();
     assert_eq!(states, [None, Some(AdminState::Draining), None]);
     assert!(!m.apply_document(exported).changed);

@@ -41,7 +41,7 @@ fn scheduler_change_that_rekeys_the_maglev_table_starts_a_weight_transition() {
         let mut d = three_backend_document();
         d.services[0].scheduler = scheduler;
         m.apply_document(d);
-        m.web_service().maglev_tables_hash_backend_address()
+        m.web_service().which_tables_hash_by_address()
     };
     assert_eq!(schedule(&mut m, Scheduler::SourceIp), (false, false));
     assert_eq!(m.web_service().transition, None);
@@ -50,7 +50,7 @@ fn scheduler_change_that_rekeys_the_maglev_table_starts_a_weight_transition() {
     assert!(m.web_service().has_overlapping_weight_changes());
     assert_eq!(schedule(&mut m, Scheduler::SourceIpShared), (true, false));
     m.finish_weight_transition();
-    assert_eq!(m.web_service().maglev_tables_hash_backend_address(), (true, true));
+    assert_eq!(m.web_service().which_tables_hash_by_address(), (true, true));
 }
 
 #[test]
@@ -525,7 +525,7 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
     let expired = Change::DrainExpired { backend, started_index: started.started_index };
     assert_eq!(
         timers.update_from_state(&m.state, at(0), None),
-        ExpiredTimerChanges { changes: vec![], next_due_at: Some(at(100)) }
+        TimerPollResult { changes: vec![], next_due_at: Some(at(100)) }
     );
     assert_eq!(timers.drain_time_left(&m.state, backend, at(30)), Some(Duration::from_secs(70)));
     // The 60 s timer of the backend weight transition has expired, but the transition must wait for
@@ -533,7 +533,7 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
     assert_eq!(timers.update_from_state(&m.state, at(99), None).changes, []);
     assert_eq!(
         timers.update_from_state(&m.state, at(100), None),
-        ExpiredTimerChanges { changes: vec![expired.clone()], next_due_at: Some(at(101)) }
+        TimerPollResult { changes: vec![expired.clone()], next_due_at: Some(at(101)) }
     );
     assert_eq!(timers.update_from_state(&m.state, at(100), None).changes, [], "asked already");
     assert_eq!(
@@ -557,7 +557,7 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
     for change in due.changes {
         m.apply_ok(change);
     }
-    assert_eq!(timers.update_from_state(&m.state, at(103), None), ExpiredTimerChanges::default());
+    assert_eq!(timers.update_from_state(&m.state, at(103), None), TimerPollResult::default());
     assert_eq!(timers.drain_time_left(&m.state, backend, at(103)), None);
 }
 

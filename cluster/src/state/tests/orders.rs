@@ -13,7 +13,7 @@ fn certificate(name: &str, issuer: &str) -> Certificate {
     }
 }
 
-fn order_change(name: &str) -> Change {
+fn put_certificate_order_change(name: &str) -> Change {
     Change::CertificateOrder {
         hosts: vec!["shop.example".to_owned()],
         dns: false,
@@ -22,7 +22,7 @@ fn order_change(name: &str) -> Change {
     }
 }
 
-fn account_change() -> Change {
+fn put_acme_account_change() -> Change {
     let (directory, sealed) = ("https://ca.example/directory".to_owned(), "sealed".to_owned());
     Change::AcmeAccount { account: AcmeAccount { directory, contacts: vec![], roots: String::new(), sealed } }
 }
@@ -34,10 +34,10 @@ fn order_progress_change(order: &CertificateOrder, issued: Option<Certificate>) 
 #[test]
 fn only_one_node_runs_an_acme_order_and_another_can_resume_it() {
     let mut m = TestStateMachine::with_backends_up();
-    let refusal = m.expect_rejection(order_change("shop"));
+    let refusal = m.expect_rejection(put_certificate_order_change("shop"));
     assert!(refusal.to_string().contains("komainu certificate account"), "{refusal}");
-    m.apply_ok(account_change());
-    m.apply_ok(order_change("shop"));
+    m.apply_ok(put_acme_account_change());
+    m.apply_ok(put_certificate_order_change("shop"));
     assert!(m.state.certificates[0].stands_in);
 
     let seen = CertificateOrder::clone(m.state.certificate_order("shop").expect("it should exist"));
@@ -50,7 +50,7 @@ fn only_one_node_runs_an_acme_order_and_another_can_resume_it() {
     m.apply_ok(order_progress_change(&taken(1), None));
     let refusal = m.expect_rejection(order_progress_change(&taken(2), None));
     assert!(matches!(refusal, Rejection::Superseded { .. }), "{refusal}");
-    assert!(!m.apply_ok(order_change("shop")).changed, "a node is at it");
+    assert!(!m.apply_ok(put_certificate_order_change("shop")).changed, "a node is at it");
 
     let mut now = CertificateOrder::clone(m.state.certificate_order("shop").expect("it should exist"));
     now.attempt = Some(attempt(2, "https://ca.example/order/1"));
@@ -71,9 +71,9 @@ fn only_one_node_runs_an_acme_order_and_another_can_resume_it() {
 #[test]
 fn replacing_or_removing_a_certificate_cancels_its_order() {
     let mut m = TestStateMachine::with_backends_up();
-    m.apply_ok(account_change());
-    m.apply_ok(order_change("a"));
-    m.apply_ok(order_change("b"));
+    m.apply_ok(put_acme_account_change());
+    m.apply_ok(put_certificate_order_change("a"));
+    m.apply_ok(put_certificate_order_change("b"));
     let seen = CertificateOrder::clone(m.state.certificate_order("a").expect("it should exist"));
     m.apply_ok(Change::CertificatePut { certificate: certificate("a", "Other") });
     assert!(m.state.certificate_order("a").is_none());
@@ -99,10 +99,12 @@ fn acme_orders_need_a_newer_replication_format() {
         attempt: None,
         ..CertificateOrder::default()
     };
-    for change in [account_change(), order_change("shop"), order_progress_change(&seen, None)] {
+    for change in
+        [put_acme_account_change(), put_certificate_order_change("shop"), order_progress_change(&seen, None)]
+    {
         assert!(change.first_unsupported_setting(2).is_some(), "{change:?}");
     }
-    m.apply_ok(account_change());
+    m.apply_ok(put_acme_account_change());
     assert_eq!(m.state.encode()[0], 3);
     assert_eq!(State::decode(&m.state.encode()).expect("reads what it wrote"), m.state);
 }

@@ -10,7 +10,7 @@ use crate::time::Instant;
 
 const POOL_DNS_NAME: &str = "app.example:8080";
 
-fn configured_document(edit: impl FnOnce(&mut Service)) -> Document {
+fn test_config_with_edited_service(edit: impl FnOnce(&mut Service)) -> Document {
     let mut document = three_backend_document();
     document.services[0].backends.clear();
     document.services[0].backend_dns = Some(POOL_DNS_NAME.to_owned());
@@ -33,7 +33,7 @@ fn backend_name_for_host(host: u8) -> String {
 impl TestStateMachine {
     fn with_pool(hosts: &[u8], edit: impl FnOnce(&mut Service)) -> TestStateMachine {
         let mut m = TestStateMachine::new();
-        m.apply_document(configured_document(edit));
+        m.apply_document(test_config_with_edited_service(edit));
         m.apply_dns_records(pool_records(hosts));
         m
     }
@@ -114,9 +114,9 @@ fn active_backend_that_leaves_dns_loses_its_connections() {
 fn apply_restore_and_rollback_keep_the_discovered_backends() {
     let mut m = TestStateMachine::with_pool(&[1, 2], |_| {});
     m.set_admin_state(&backend_name_for_host(2), AdminState::Draining);
-    assert_eq!(m.state.export_document(), configured_document(|_| {}));
-    assert!(!m.apply_document(configured_document(|_| {})).changed);
-    let document = configured_document(|s| s.backends.push(test_backend("fixed", 9)));
+    assert_eq!(m.state.export_active_config(), test_config_with_edited_service(|_| {}));
+    assert!(!m.apply_document(test_config_with_edited_service(|_| {})).changed);
+    let document = test_config_with_edited_service(|s| s.backends.push(test_backend("fixed", 9)));
     m.apply_ok(Change::Apply { document, if_revision: None, confirm_within_ms: Some(5000) });
     m.apply_dns_records(pool_records(&[1, 2, 3]));
     assert_eq!(m.pool_weights(), [(9, 1), (1, 1), (2, 0), (3, 1)]);
@@ -125,7 +125,7 @@ fn apply_restore_and_rollback_keep_the_discovered_backends() {
     m.apply_ok(Change::Restore { revision: 2 });
     m.apply_ok(Change::Restore { revision: 1 });
     assert_eq!(m.pool_weights(), [(1, 1), (2, 0), (3, 1)]);
-    m.apply_document(configured_document(|s| s.backend_dns = None));
+    m.apply_document(test_config_with_edited_service(|s| s.backend_dns = None));
     assert_eq!(m.pool_weights(), []);
 }
 
@@ -134,13 +134,13 @@ fn conversion_between_configured_backends_and_a_pool_keeps_them_running() {
     let mut m = TestStateMachine::with_backends_up();
     let ids = |m: &TestStateMachine| m.web_service().configured_backends().map(|b| b.id).collect::<Vec<_>>();
     let before = ids(&m);
-    m.apply_document(configured_document(|_| {}));
+    m.apply_document(test_config_with_edited_service(|_| {}));
     assert_eq!((ids(&m), m.pool_weights()), (before.clone(), vec![(1, 1), (2, 1), (3, 1)]));
     m.apply_dns_records(pool_records(&[1, 2]));
     assert_eq!(m.pool_weights(), [(1, 1), (2, 1), (3, 0)]);
     m.apply_ok(Change::Restore { revision: 1 });
     assert_eq!((ids(&m), m.pool_weights()), (before, vec![(1, 1), (2, 1), (3, 1)]));
-    assert_eq!(m.state.export_document(), three_backend_document());
+    assert_eq!(m.state.export_active_config(), three_backend_document());
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn full_dns_pool_keeps_its_backends_and_limits_those_that_left_dns() {
     m.apply_dns_records(pool_records(&[3, 4]));
     m.apply_dns_records(pool_records(&[1, 2]));
     assert_eq!(m.pool_weights(), [(1, 1), (2, 1), (3, 0), (4, 0)]);
-    m.apply_document(configured_document(|s| s.backend_dns_max = Some(1)));
+    m.apply_document(test_config_with_edited_service(|s| s.backend_dns_max = Some(1)));
     assert_eq!(m.pool_weights(), [(1, 1), (2, 0)]);
 }
 
@@ -167,13 +167,13 @@ fn srv_priority_selects_backups_and_large_weights_are_scaled() {
     assert_eq!(m.pool_weights(), [(2, 1000), (3, 100), (4, 1), (1, 0)]);
     m.apply_dns_records(found[..1].to_vec());
     assert_eq!(m.pool_weights(), [(2, 0), (3, 0), (4, 0), (1, 600)]);
-    assert!(!m.web_service().is_using_backups());
+    assert!(!m.web_service().is_using_backup_backends());
 }
 
 #[test]
 fn records_that_would_be_invalid_backends_are_skipped() {
     let mut m = TestStateMachine::new();
-    let mut document = configured_document(|s| {
+    let mut document = test_config_with_edited_service(|s| {
         s.mode = Mode::NatTransparent;
         s.backends.push(test_backend("fixed", 9));
     });
@@ -236,15 +236,18 @@ fn invalid_pool_settings_are_rejected() {
         ("app.example:65536", "1 to 65535"),
         ("_app._tcp.example:80", "SRV records contain the port"),
     ] {
-        assert_rejected(configured_document(|s| s.backend_dns = Some(name.to_owned())), reason);
+        assert_rejected(test_config_with_edited_service(|s| s.backend_dns = Some(name.to_owned())), reason);
     }
-    assert_rejected(configured_document(|s| s.mode = Mode::Dsr), "must use the service's port");
-    assert_rejected(configured_document(|s| s.vips = vec![s.vip, ip("2001:db8::64")]), "each address family");
+    assert_rejected(test_config_with_edited_service(|s| s.mode = Mode::Dsr), "must use the service's port");
     assert_rejected(
-        configured_document(|s| (s.backend_dns, s.backend_dns_max) = (None, Some(5))),
+        test_config_with_edited_service(|s| s.vips = vec![s.vip, ip("2001:db8::64")]),
+        "each address family",
+    );
+    assert_rejected(
+        test_config_with_edited_service(|s| (s.backend_dns, s.backend_dns_max) = (None, Some(5))),
         "no effect",
     );
-    let mut document = configured_document(|s| s.backend_dns_max = Some(1000));
+    let mut document = test_config_with_edited_service(|s| s.backend_dns_max = Some(1000));
     let pool = document.services[0].clone();
     document.services.extend((1..9).map(|port| Service { name: format!("s{port}"), port, ..pool.clone() }));
     assert_rejected(document, "all services together");

@@ -13,7 +13,7 @@ fn add_service_change(service: &Service) -> Change {
     Change::ServiceAdd { service: Box::new(service.clone()) }
 }
 
-fn required_format(change: Change) -> u8 {
+fn required_replication_format(change: Change) -> u8 {
     Command::from_leader(0, change).encode()[0]
 }
 
@@ -24,7 +24,7 @@ fn several_vips_outside_mode_http_need_format_5() {
     d.services[0].vips = vec![ip("192.0.2.100"), ip("192.0.2.101")];
     for change in [apply_document_change(&d), add_service_change(&d.services[0])] {
         assert_eq!(change.first_unsupported_setting(4).as_deref(), Some("services[].vips outside mode http"));
-        assert_eq!((change.first_unsupported_setting(5), required_format(change)), (None, 5));
+        assert_eq!((change.first_unsupported_setting(5), required_replication_format(change)), (None, 5));
     }
 
     // The state needs the newer format while any revision in the history has a service with several
@@ -48,7 +48,10 @@ fn default_client_ca_needs_format_5_only_if_the_port_has_a_different_one() {
         site("closed", 443, Http { client_ca, tls_profile: Some(TlsProfile::Modern), ..tls.clone() });
     let open = |port| site("open", port, Http { hosts: vec!["shop.example".to_owned()], ..tls.clone() });
     let with = |other| Document { services: vec![closed.clone(), other], ..three_backend_document() };
-    assert_eq!([8443, 443].map(|port| required_format(apply_document_change(&with(open(port))))), [4, 5]);
+    assert_eq!(
+        [8443, 443].map(|port| required_replication_format(apply_document_change(&with(open(port))))),
+        [4, 5]
+    );
 
     // Earlier releases see a conflict between the two services. They can still decode a command
     // that adds only the second service. This release must therefore reject that command too.
@@ -83,7 +86,7 @@ fn acls_for_another_address_family_behind_a_trusted_proxy_need_format_6() {
     d.services[0].deny.push("2001:db8::/32".parse().unwrap());
     for change in [apply_document_change(&d), add_service_change(&d.services[0])] {
         assert!(change.first_unsupported_setting(5).is_some_and(|path| path.contains("allow or deny")));
-        assert_eq!(required_format(change), 6);
+        assert_eq!(required_replication_format(change), 6);
     }
 }
 
@@ -95,7 +98,7 @@ fn loopback_backends_and_local_delivery_need_format_7() {
         Change::BackendAdd { service: "web".to_owned(), backend: d.services[0].backends[0].clone() };
     for change in [apply_document_change(&d), add_service_change(&d.services[0]), add_backend] {
         assert!(change.first_unsupported_setting(6).is_some_and(|path| path.contains("loopback")));
-        assert_eq!(required_format(change), 7);
+        assert_eq!(required_replication_format(change), 7);
     }
     let mut m = TestStateMachine::new();
     m.apply_document(d);
@@ -109,6 +112,6 @@ fn loopback_backends_and_local_delivery_need_format_7() {
     for edit in edits {
         let mut d = three_backend_document();
         edit(&mut d.groups[0]);
-        assert_eq!(required_format(apply_document_change(&d)), 7);
+        assert_eq!(required_replication_format(apply_document_change(&d)), 7);
     }
 }

@@ -20,8 +20,10 @@ const MAX_SCRIPT_NAME_LEN: usize = 255;
 
 impl Validator<'_> {
     /// Validates the health check whose field path is `path`.
-    pub(super) fn check_protocol_settings(&mut self, path: &str, check: &HealthCheck) {
-        for FieldError { field, value, reason, suggested_action: action } in find_protocol_errors(check) {
+    pub(super) fn validate_health_check_protocol(&mut self, path: &str, check: &HealthCheck) {
+        for FieldError { field, value, reason, suggested_action: action } in
+            find_protocol_setting_errors(check)
+        {
             self.reject(&format!("{path}.{field}"), value, reason, action);
         }
     }
@@ -29,7 +31,7 @@ impl Validator<'_> {
 
 /// Returns all errors in the protocol and script keys of `check`. Errors never quote a password, a
 /// send/expect step or a script argument, because these may be secret.
-fn find_protocol_errors(check: &HealthCheck) -> Vec<FieldError> {
+fn find_protocol_setting_errors(check: &HealthCheck) -> Vec<FieldError> {
     let mut errors = FieldErrors(Vec::new());
     errors.check_keys_apply_to_check_type(check);
     if !errors.0.is_empty() {
@@ -264,7 +266,7 @@ mod tests {
                 ..script_check("check_radius-2.sh")
             },
         ] {
-            assert_eq!(find_protocol_errors(&check), [], "{check:?}");
+            assert_eq!(find_protocol_setting_errors(&check), [], "{check:?}");
         }
     }
 
@@ -320,7 +322,7 @@ mod tests {
             (HealthCheck { args: vec!["secret\0".to_owned()], ..script_check("check") }, "args[0]"),
             (HealthCheck { args: vec![String::new(); MAX_SCRIPT_ARGS + 1], ..script_check("check") }, "args"),
         ] {
-            let errors = find_protocol_errors(&check);
+            let errors = find_protocol_setting_errors(&check);
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields, [field], "{check:?}");
             assert!(!format!("{errors:?}").contains("secret"), "{errors:?}");

@@ -27,12 +27,12 @@ const MAX_HOST_LEN: usize = 253;
 const MAX_PATH_LEN: usize = 1024;
 /// Maximum total length of the request or response headers that a service adds. They must fit into
 /// HAProxy's `tune.maxrewrite` (`node/http/src/proxy/config.rs`).
-const MAX_HEADERS_LEN: usize = 4096;
+const MAX_ADDED_HEADERS_TOTAL_LEN: usize = 4096;
 /// Maximum length of a cookie name.
 const MAX_COOKIE_LEN: usize = 64;
 
 /// Maximum number of `match_headers` in one service.
-const MAX_MATCH_HEADERS: usize = 20;
+const MAX_HEADER_MATCHERS_PER_SERVICE: usize = 20;
 /// Maximum number of path and header combinations in all services. The proxy evaluates one rule for
 /// each.
 const MAX_HEADER_RULES: usize = 1000;
@@ -134,7 +134,7 @@ impl Validator<'_> {
         for (field, count, limit) in [
             ("hosts", http.hosts.len(), MAX_HOSTS),
             ("paths", http.paths.len(), MAX_PATHS),
-            ("match_headers", http.match_headers.len(), MAX_MATCH_HEADERS),
+            ("match_headers", http.match_headers.len(), MAX_HEADER_MATCHERS_PER_SERVICE),
         ] {
             if count > limit {
                 let reason = format!("a service can have at most {limit} entries in this list");
@@ -194,9 +194,10 @@ impl Validator<'_> {
             [("request_headers", &http.request_headers), ("response_headers", &http.response_headers)]
         {
             let len: usize = headers.iter().map(|text| text.len() + 2).sum();
-            if len > MAX_HEADERS_LEN {
-                let reason =
-                    format!("the headers have {len} characters in total, and the limit is {MAX_HEADERS_LEN}");
+            if len > MAX_ADDED_HEADERS_TOTAL_LEN {
+                let reason = format!(
+                    "the headers have {len} characters in total, and the limit is {MAX_ADDED_HEADERS_TOTAL_LEN}"
+                );
                 self.reject(
                     &format!("{path}.{field}"),
                     headers.len(),
@@ -290,7 +291,7 @@ impl Validator<'_> {
             return;
         }
         let missing =
-            hosts_without_certificate_coverage(http, &lower_case_names(certificates.iter().flatten()));
+            hosts_without_certificate_coverage(http, &to_lowercase_host_names(certificates.iter().flatten()));
         if let Some(first) = missing.first() {
             let data = ChangeWarning::HostWithoutCertificate {
                 service: service.name.clone(),
@@ -637,7 +638,7 @@ fn is_valid_cookie(cookie: &str) -> bool {
 }
 
 /// Returns certificate host names in lower case, as [`hosts_without_certificate_coverage`] expects them.
-fn lower_case_names<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
+fn to_lowercase_host_names<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
     names.map(|name| name.to_ascii_lowercase()).collect()
 }
 
@@ -655,7 +656,7 @@ fn hosts_without_certificate_coverage<'a>(http: &'a Http, names: &HashSet<String
 impl State {
     /// Returns each TLS service that has hosts without a matching certificate, with those hosts.
     pub fn hosts_without_certificate(&self) -> Vec<(&str, Vec<&str>)> {
-        let names = lower_case_names(self.certificates.iter().flat_map(|c| &c.hosts));
+        let names = to_lowercase_host_names(self.certificates.iter().flat_map(|c| &c.hosts));
         let services = self.services.iter().filter_map(|s| {
             let http = s.config.http.as_ref().filter(|http| http.tls)?;
             Some((s.config.name.as_str(), hosts_without_certificate_coverage(http, &names)))
@@ -793,7 +794,8 @@ mod tests {
     fn wildcard_certificate_covers_exactly_one_label() {
         let lacks = |name: &str, host: &str| {
             let http = Http { hosts: vec![host.to_owned()], ..Http::default() };
-            !hosts_without_certificate_coverage(&http, &lower_case_names([name.to_owned()].iter())).is_empty()
+            !hosts_without_certificate_coverage(&http, &to_lowercase_host_names([name.to_owned()].iter()))
+                .is_empty()
         };
         assert!(!lacks("*.example.com", "www.example.com") && !lacks("Example.com", "example.com"));
         assert!(lacks("*.example.com", "example.com") && lacks("*.example.com", "a.b.example.com"));

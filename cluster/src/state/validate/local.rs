@@ -96,7 +96,7 @@ impl Validator<'_> {
             self.reject(&format!("{path}.port"), "", reason, "add the port on which the program listens");
         }
         self.check_health_check_settings(path, check);
-        self.check_protocol_settings(path, check);
+        self.validate_health_check_protocol(path, check);
     }
 }
 

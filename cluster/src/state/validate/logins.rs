@@ -42,7 +42,7 @@ impl Validator<'_> {
                 let reason = "the password hash is the redaction placeholder \"(hidden)\", but the service has no \
                      stored hash for this user";
                 self.reject(&place, name, reason, "give the hash that `openssl passwd -6` prints");
-            } else if let Err(reason) = check_hash(login.hash()) {
+            } else if let Err(reason) = validate_password_hash(login.hash()) {
                 self.reject(&place, name, reason, "give the hash that `openssl passwd -6` prints");
             } else if !names.insert(login.name()) {
                 self.reject(&place, name, "this user is listed twice", "remove one of the entries");
@@ -91,7 +91,7 @@ impl Validator<'_> {
 }
 
 /// Rejects a hash that HAProxy cannot verify, or that is too slow to verify.
-fn check_hash(hash: &str) -> Result<(), String> {
+fn validate_password_hash(hash: &str) -> Result<(), String> {
     let parts: Vec<&str> = hash.split('$').collect();
     let (kind, rest) = match parts.as_slice() {
         ["", kind, rest @ ..] => (*kind, rest),
@@ -135,7 +135,7 @@ mod tests {
             format!("$y$j9T$salt${short}"),
             format!("$1$salt${}", "a".repeat(22)),
         ] {
-            assert_eq!(check_hash(&hash), Ok(()), "{hash}");
+            assert_eq!(validate_password_hash(&hash), Ok(()), "{hash}");
         }
         for (hash, why) in [
             ("secret".to_owned(), "not a supported"),
@@ -150,7 +150,7 @@ mod tests {
             (format!("$2b$12${bcrypt}"), "other sites"),
             (format!("$y$jBT$salt${short}"), "other sites"),
         ] {
-            assert!(check_hash(&hash).unwrap_err().contains(why), "{hash}");
+            assert!(validate_password_hash(&hash).unwrap_err().contains(why), "{hash}");
         }
     }
 }

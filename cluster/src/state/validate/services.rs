@@ -7,7 +7,7 @@ use komainu_proto::domain::{Encapsulation, HealthCheck, Mode, Service};
 use komainu_proto::{health_keys, service_keys};
 
 use super::{
-    MAX_CHECK_PATH_HOST_LEN, MAX_CLIENT_NETWORKS, MAX_NAME_LEN, Validator, address_family_name, group_path,
+    MAX_CLIENT_NETWORKS, MAX_NAME_LEN, MAX_PATH_OR_HOST_LEN, Validator, address_family_name, group_path,
     quote_for_error_message, request,
 };
 
@@ -54,7 +54,7 @@ impl Validator<'_> {
             self.check_client_acls(&path, service);
             self.check_health_check_settings(&format!("{path}.health"), &service.health);
             self.check_backends(&path, service);
-            self.check_protocol_settings(&format!("{path}.health"), &service.health);
+            self.validate_health_check_protocol(&format!("{path}.health"), &service.health);
             self.check_connection_settings(&path, service);
             self.check_backend_pool_settings(&path, service);
         }
@@ -221,10 +221,10 @@ impl Validator<'_> {
             );
         }
         let is_invalid_text =
-            |text: &str| text.len() > MAX_CHECK_PATH_HOST_LEN || !text.chars().all(|c| c.is_ascii_graphic());
+            |text: &str| text.len() > MAX_PATH_OR_HOST_LEN || !text.chars().all(|c| c.is_ascii_graphic());
         if !h.path.starts_with('/') || is_invalid_text(&h.path) {
             let action = format!(
-                "start it with / and use at most {MAX_CHECK_PATH_HOST_LEN} printable ASCII characters, without spaces"
+                "start it with / and use at most {MAX_PATH_OR_HOST_LEN} printable ASCII characters, without spaces"
             );
             self.reject(
                 &format!("{path}.path"),

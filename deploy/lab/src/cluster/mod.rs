@@ -374,7 +374,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the command cannot be started or times out.
-    pub fn cli_on_host(&self, host: &str, args: &[&str]) -> Result<CliOutput> {
+    pub fn run_cli_on_lab_host(&self, host: &str, args: &[&str]) -> Result<CliOutput> {
         self.run_cli(Some(host), args)
     }
 

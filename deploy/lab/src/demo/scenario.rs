@@ -19,7 +19,7 @@ use crate::topology::{StandardTopology, addr};
 use crate::traffic::http::{RequestCounts, RequestLoop, send_requests};
 use crate::traffic::pinger::Pingers;
 use crate::traffic::server::Server;
-use crate::traffic::stream::{StreamSpec, UdpStream};
+use crate::traffic::stream::{UdpStream, UdpStreamSettings};
 use crate::vip_monitor::VipMonitor;
 
 /// Interval between ARP and neighbour discovery probes for each VIP.
@@ -288,7 +288,7 @@ fn drain_a_backend(output: &Output, cluster: &Cluster) -> Result<()> {
 }
 
 fn start_udp_stream(cluster: &Cluster) -> Result<UdpStream> {
-    let stream = UdpStream::start(cluster.lab.host("client"), echo_address(), StreamSpec::default())?;
+    let stream = UdpStream::start(cluster.lab.host("client"), echo_address(), UdpStreamSettings::default())?;
     if stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT) {
         Ok(stream)
     } else {

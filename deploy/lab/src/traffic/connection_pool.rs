@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The time over which a liveness check staggers its probes, as a fraction of the ping interval.
 /// Staggering keeps the connections from all sending at once.
-const LIVENESS_PROBE_SPREAD_FRACTION: f64 = 0.15;
+const PROBE_STAGGER_FRACTION_OF_INTERVAL: f64 = 0.15;
 /// Maximum number of distinct failure reasons that are recorded. Further failures are only counted.
 const MAX_FAILURE_REASONS: usize = 4;
 
@@ -295,7 +295,7 @@ async fn ping_until_connection_closes(
     loop {
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            _ = check_receiver.changed() => tokio::time::sleep(phase.mul_f64(LIVENESS_PROBE_SPREAD_FRACTION)).await,
+            _ = check_receiver.changed() => tokio::time::sleep(phase.mul_f64(PROBE_STAGGER_FRACTION_OF_INTERVAL)).await,
         }
         wait = interval;
         let check_number = *check_receiver.borrow_and_update();

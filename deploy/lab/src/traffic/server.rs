@@ -51,7 +51,7 @@ pub enum ListenSpec {
 
 /// A server's counters since it was first started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ServerCounts {
+pub struct ServerTrafficCounters {
     /// TCP connections accepted.
     pub connections: u64,
     /// TCP connections open now.
@@ -169,8 +169,8 @@ impl Server {
     }
 
     /// Returns the server's counters.
-    pub fn counts(&self) -> ServerCounts {
-        ServerCounts {
+    pub fn counts(&self) -> ServerTrafficCounters {
+        ServerTrafficCounters {
             connections: self.state.connections.load(Ordering::Relaxed),
             open_connections: self.state.open_connections.load(Ordering::Relaxed),
             requests: self.state.requests.load(Ordering::Relaxed),

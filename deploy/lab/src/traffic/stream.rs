@@ -23,7 +23,7 @@ const MAX_ROUND_TRIP_TIME: Duration = Duration::from_millis(50);
 
 /// Parameters of a UDP stream.
 #[derive(Clone, Copy, Debug)]
-pub struct StreamSpec {
+pub struct UdpStreamSettings {
     /// Time between datagrams.
     pub interval: Duration,
     /// Number of sockets used in rotation (1..=64). Each socket is a separate flow.
@@ -32,16 +32,16 @@ pub struct StreamSpec {
     pub payload_len: usize,
 }
 
-impl Default for StreamSpec {
+impl Default for UdpStreamSettings {
     fn default() -> Self {
-        StreamSpec { interval: Duration::from_millis(1), flow_count: 1, payload_len: 64 }
+        UdpStreamSettings { interval: Duration::from_millis(1), flow_count: 1, payload_len: 64 }
     }
 }
 
 /// A running stream of UDP datagrams. It stops when dropped.
 #[derive(Debug)]
 pub struct UdpStream {
-    state: Arc<Mutex<StreamState>>,
+    state: Arc<Mutex<UdpStreamSendReceiveLog>>,
     stop_sending: Arc<AtomicBool>,
     stop_receiving: Arc<AtomicBool>,
     sender: Option<JoinHandle<()>>,
@@ -49,7 +49,7 @@ pub struct UdpStream {
 }
 
 #[derive(Debug, Default)]
-struct StreamState {
+struct UdpStreamSendReceiveLog {
     send_times: Vec<Instant>,
     // The backend that replied to each datagram, as a 1-based index into `backends`. The value 0
     // means that there was no reply.
@@ -63,7 +63,7 @@ impl UdpStream {
     ///
     /// # Errors
     /// Fails if a socket cannot be opened.
-    pub fn start(host: &Host, target: SocketAddr, spec: StreamSpec) -> Result<UdpStream> {
+    pub fn start(host: &Host, target: SocketAddr, spec: UdpStreamSettings) -> Result<UdpStream> {
         let sockets = host.run_in_namespace(|| {
             (0..spec.flow_count.clamp(1, 64))
                 .map(|_| {
@@ -80,7 +80,7 @@ impl UdpStream {
                 .collect::<std::io::Result<Vec<_>>>()
                 .map_err(|e| LabError::from_io_error(format!("open a stream to {target}"), e))
         })?;
-        let state = Arc::new(Mutex::new(StreamState::default()));
+        let state = Arc::new(Mutex::new(UdpStreamSendReceiveLog::default()));
         let stop_sending = Arc::new(AtomicBool::new(false));
         let stop_receiving = Arc::new(AtomicBool::new(false));
         let receivers = sockets
@@ -114,21 +114,21 @@ impl UdpStream {
     }
 
     /// Returns the results so far, excluding datagrams whose replies may still be in flight.
-    pub fn report(&self) -> StreamReport {
+    pub fn report(&self) -> UdpStreamReport {
         let state = self.lock();
         let now = Instant::now();
         let settled = state.send_times.partition_point(|&at| now.duration_since(at) > REPLY_TIMEOUT);
-        StreamReport::new(&state, settled)
+        UdpStreamReport::new(&state, settled)
     }
 
     /// Stops sending, waits for late replies, and returns the results.
-    pub fn stop(mut self) -> StreamReport {
+    pub fn stop(mut self) -> UdpStreamReport {
         self.stop_and_join();
         let state = self.lock();
-        StreamReport::new(&state, state.send_times.len())
+        UdpStreamReport::new(&state, state.send_times.len())
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, StreamState> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, UdpStreamSendReceiveLog> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -165,9 +165,9 @@ impl Drop for UdpStream {
 
 fn send_datagrams(
     sockets: &[Arc<UdpSocket>],
-    state: &Mutex<StreamState>,
+    state: &Mutex<UdpStreamSendReceiveLog>,
     stop: &AtomicBool,
-    spec: StreamSpec,
+    spec: UdpStreamSettings,
 ) {
     super::set_realtime_priority();
     let mut payload = vec![0; spec.payload_len.clamp(ECHOED_CLIENT_DATA_LEN, MAX_DATAGRAM_LEN)];
@@ -200,7 +200,7 @@ fn send_datagrams(
     }
 }
 
-fn receive_replies(socket: &UdpSocket, state: &Mutex<StreamState>, stop: &AtomicBool) {
+fn receive_replies(socket: &UdpSocket, state: &Mutex<UdpStreamSendReceiveLog>, stop: &AtomicBool) {
     let mut buf = vec![0; MAX_DATAGRAM_LEN + 256];
     while !stop.load(Ordering::Relaxed) {
         let Ok(n) = socket.recv(&mut buf) else { continue };
@@ -237,7 +237,7 @@ pub struct LossGap {
 
 /// The results of a UDP stream.
 #[derive(Clone, Debug)]
-pub struct StreamReport {
+pub struct UdpStreamReport {
     /// Datagrams sent.
     pub sent: u64,
     /// Datagrams answered at least once.
@@ -251,9 +251,9 @@ pub struct StreamReport {
     pub gaps: Vec<LossGap>,
 }
 
-impl StreamReport {
-    fn new(state: &StreamState, settled: usize) -> StreamReport {
-        let mut report = StreamReport {
+impl UdpStreamReport {
+    fn new(state: &UdpStreamSendReceiveLog, settled: usize) -> UdpStreamReport {
+        let mut report = UdpStreamReport {
             sent: settled as u64,
             answered: 0,
             duplicates: state.duplicate_replies,
@@ -320,9 +320,9 @@ impl StreamReport {
 mod tests {
     use super::*;
 
-    fn sample_stream_state(answered: &[u16]) -> StreamState {
+    fn sample_stream_state(answered: &[u16]) -> UdpStreamSendReceiveLog {
         let start = Instant::now();
-        StreamState {
+        UdpStreamSendReceiveLog {
             send_times: (0..answered.len() as u64).map(|i| start + Duration::from_millis(i)).collect(),
             replying_backend_per_datagram: answered.to_vec(),
             backends: vec!["be1".into(), "be2".into()],
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn loss_gap_lasts_from_one_reply_to_the_next() {
         let state = sample_stream_state(&[1, 0, 0, 2, 1, 0, 1]);
-        let report = StreamReport::new(&state, 7);
+        let report = UdpStreamReport::new(&state, 7);
         assert_eq!((report.sent, report.answered, report.lost_datagrams()), (7, 4, 3));
         let gaps: Vec<_> = report.gaps.iter().map(|g| (g.duration.as_millis(), g.lost)).collect();
         assert_eq!(gaps, [(3, 2), (2, 1)]);
@@ -342,10 +342,10 @@ mod tests {
 
     #[test]
     fn unanswered_datagrams_at_the_end_count_as_a_gap() {
-        let report = StreamReport::new(&sample_stream_state(&[1, 1, 0, 0]), 4);
+        let report = UdpStreamReport::new(&sample_stream_state(&[1, 1, 0, 0]), 4);
         assert_eq!(report.gaps.len(), 1);
         assert_eq!((report.gaps[0].lost, report.longest_gap().as_millis()), (2, 2));
-        let report = StreamReport::new(&sample_stream_state(&[0, 0, 0]), 3);
+        let report = UdpStreamReport::new(&sample_stream_state(&[0, 0, 0]), 3);
         assert_eq!((report.gaps.len(), report.gaps[0].lost), (1, 3));
     }
 }

@@ -17,7 +17,7 @@ use crate::record::line;
 #[derive(Debug, Default)]
 pub(crate) struct AlertEventFilter {
     /// The drained nodes, and the draining or disabled backends.
-    pub(super) names_in_maintenance: BTreeSet<String>,
+    pub(super) nodes_and_backends_in_maintenance: BTreeSet<String>,
     /// The backends and nodes whose health changes raise no alert. A backend is listed if it is
     /// expected to go down. A node is listed if no service uses its HTTP proxy.
     pub(super) muted_backends_and_nodes: BTreeSet<String>,
@@ -28,7 +28,7 @@ impl AlertEventFilter {
         let mut scope = AlertEventFilter::default();
         for node in state.members.iter().map(|member| &member.node) {
             if state.drained.contains(&node.id) {
-                scope.names_in_maintenance.insert(node.name.clone());
+                scope.nodes_and_backends_in_maintenance.insert(node.name.clone());
             }
             if state.listeners.is_empty() {
                 scope.muted_backends_and_nodes.insert(node.name.clone());
@@ -38,7 +38,7 @@ impl AlertEventFilter {
             for backend in service.configured_backends() {
                 let name = || format!("{}/{}", service.config.name, backend.config.name);
                 if backend.admin != AdminState::Enabled {
-                    scope.names_in_maintenance.insert(name());
+                    scope.nodes_and_backends_in_maintenance.insert(name());
                 }
                 if service.config.expected_backends.is_some() || backend.is_withdrawn_from_dns() {
                     scope.muted_backends_and_nodes.insert(name());
@@ -57,8 +57,12 @@ impl AlertEventFilter {
 /// Returns one alert for each VIP group, backend and proxy that has changed since the Raft log
 /// index `reported`. Each alert describes the latest change. `events` must also include earlier
 /// events, because the function replays them to find the previous state.
-pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &AlertEventFilter) -> Vec<Alert> {
-    let mut replay = EventReplay::initial_replay_state(events, scope);
+pub(super) fn build_alerts_from_events(
+    events: &[&Event],
+    reported: u64,
+    scope: &AlertEventFilter,
+) -> Vec<Alert> {
+    let mut replay = OwnerAndMaintenanceTracker::initial_replay_state(events, scope);
     let mut changes: BTreeMap<(AlertKind, &str), Vec<(&Event, String)>> = BTreeMap::new();
     for &event in events {
         if let Some((kind, text)) = replay.apply_event(event, reported) {
@@ -70,11 +74,11 @@ pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &AlertEventF
         changes.entry((AlertKind::HealthChange, down.subject.as_str())).or_default().extend(change);
     }
     changes.retain(|_, changes| changes.iter().all(|(event, _)| scope.should_alert_on(event)));
-    changes.into_iter().filter_map(|((kind, _), changes)| summarise_changes(kind, &changes)).collect()
+    changes.into_iter().filter_map(|((kind, _), changes)| merge_changes_into_alert(kind, &changes)).collect()
 }
 
 /// Combines all changes of one group, backend or proxy into one alert.
-fn summarise_changes(kind: AlertKind, changes: &[(&Event, String)]) -> Option<Alert> {
+fn merge_changes_into_alert(kind: AlertKind, changes: &[(&Event, String)]) -> Option<Alert> {
     let (latest, text) = changes.last()?;
     let previous = changes.iter().rev().nth(1).map(|(event, _)| (event.wall_ms, &event.data));
     let (mut text, described) = match (previous, &latest.data) {
@@ -111,20 +115,23 @@ fn maintenance_state_transition(event: &Event) -> Option<(bool, bool)> {
 /// The state that results from replaying the events up to some point: each group's owner, and the
 /// nodes and backends in maintenance.
 #[derive(Debug, Default)]
-struct EventReplay<'e> {
+struct OwnerAndMaintenanceTracker<'e> {
     owner_by_group: BTreeMap<&'e str, &'e str>,
-    names_in_maintenance: BTreeSet<&'e str>,
+    nodes_and_backends_in_maintenance: BTreeSet<&'e str>,
     /// The backends and proxies that failed during maintenance and are still down. The key is the
     /// event subject. The value holds the failure event and the Raft log index of the end of
     /// maintenance (`None` while maintenance continues).
     failures_in_maintenance: BTreeMap<&'e str, (&'e Event, Option<u64>)>,
 }
 
-impl<'e> EventReplay<'e> {
+impl<'e> OwnerAndMaintenanceTracker<'e> {
     /// Reconstructs which nodes and backends were in maintenance before the first event.
     fn initial_replay_state(events: &[&'e Event], scope: &'e AlertEventFilter) -> Self {
-        let in_maintenance = scope.names_in_maintenance.iter().map(String::as_str).collect();
-        let mut replay = EventReplay { names_in_maintenance: in_maintenance, ..EventReplay::default() };
+        let in_maintenance = scope.nodes_and_backends_in_maintenance.iter().map(String::as_str).collect();
+        let mut replay = OwnerAndMaintenanceTracker {
+            nodes_and_backends_in_maintenance: in_maintenance,
+            ..OwnerAndMaintenanceTracker::default()
+        };
         for &event in events.iter().rev() {
             if let Some((before, _)) = maintenance_state_transition(event) {
                 replay.set_maintenance(&event.subject, before);
@@ -135,9 +142,9 @@ impl<'e> EventReplay<'e> {
 
     fn set_maintenance(&mut self, object: &'e str, is_active: bool) {
         if is_active {
-            self.names_in_maintenance.insert(object);
+            self.nodes_and_backends_in_maintenance.insert(object);
         } else {
-            self.names_in_maintenance.remove(object);
+            self.nodes_and_backends_in_maintenance.remove(object);
         }
     }
 
@@ -158,13 +165,15 @@ impl<'e> EventReplay<'e> {
                 let before = self.owner_by_group.insert(subject, node);
                 // The assignment of a group's first owner does not count as a move.
                 let is_move = before.map_or(*epoch != 1, |before| before != node);
-                let is_planned = before.is_some_and(|before| self.names_in_maintenance.contains(before));
+                let is_planned =
+                    before.is_some_and(|before| self.nodes_and_backends_in_maintenance.contains(before));
                 let raises_alert = is_move && !is_planned && event.index > reported;
                 return raises_alert
                     .then(|| (AlertKind::OwnerChange, describe_owner_change(event, before, node)));
             }
             EventData::BackendDown { .. } | EventData::ProxyDown { .. } => {
-                let is_planned = self.names_in_maintenance.contains(node_or_backend_name(subject));
+                let is_planned =
+                    self.nodes_and_backends_in_maintenance.contains(node_or_backend_name(subject));
                 if is_planned {
                     self.failures_in_maintenance.insert(subject, (event, None));
                 }
@@ -177,7 +186,7 @@ impl<'e> EventReplay<'e> {
                 .remove(subject)
                 .is_some_and(|(_, ended)| ended.is_none_or(|at| at > reported)),
             EventData::ActiveBackendChanged { previous, .. } => {
-                self.names_in_maintenance.contains(format!("{subject}/{previous}").as_str())
+                self.nodes_and_backends_in_maintenance.contains(format!("{subject}/{previous}").as_str())
             }
             _ => return None,
         };

@@ -56,7 +56,7 @@ static SEND_QUEUES: LazyLock<(Mutex<SendQueues>, Condvar)> = LazyLock::new(Defau
 
 /// The parts of the daemon that are needed to send an alert.
 #[derive(Clone)]
-pub struct AlertContext {
+pub struct AlertSenderHandles {
     pub cluster: ClusterHandle,
     /// The cluster key, which decrypts the receivers' settings. It is `None` if the node file has
     /// no `secret_file`.
@@ -70,7 +70,7 @@ pub(crate) fn member_names(view: &ClusterView) -> Vec<String> {
 /// Sends a message to all receivers. Returns when all deliveries have finished, or after
 /// [`DELIVERY_WAIT_TIMEOUT`]. A slow delivery continues in the background and records its result later.
 pub(crate) async fn deliver_to_all_receivers(
-    context: &AlertContext,
+    context: &AlertSenderHandles,
     receivers: &[Receiver],
     message: &Arc<Message>,
 ) {
@@ -97,7 +97,7 @@ pub(crate) async fn deliver_to_all_receivers(
 
 /// Sends a message to `receiver`. Returns the error, or an empty string on success.
 async fn try_deliver(
-    context: &AlertContext,
+    context: &AlertSenderHandles,
     receiver: &Receiver,
     message: &Arc<Message>,
     retry_delays: &'static [Duration],
@@ -114,7 +114,7 @@ async fn try_deliver(
     }
 }
 
-fn decrypt_settings(context: &AlertContext, receiver: &Receiver) -> Result<ReceiverSettings, String> {
+fn decrypt_settings(context: &AlertSenderHandles, receiver: &Receiver) -> Result<ReceiverSettings, String> {
     let target =
         context.cluster_secret.as_ref().and_then(|secret| ReceiverSettings::decrypt(secret, receiver));
     target.ok_or_else(|| {
@@ -198,7 +198,7 @@ impl Drop for SendQueuePosition {
 
 /// Replicates a receiver's delivery error if the error has changed. `komainu status` then shows the
 /// error on every node.
-async fn replicate_delivery_error(context: &AlertContext, receiver: &Receiver, trouble: String) {
+async fn replicate_delivery_error(context: &AlertSenderHandles, receiver: &Receiver, trouble: String) {
     if receiver.trouble != trouble {
         let change = Change::AlertTrouble { receiver: receiver.name.clone(), trouble };
         // If replication fails, the error is still in this node's log.
@@ -208,7 +208,7 @@ async fn replicate_delivery_error(context: &AlertContext, receiver: &Receiver, t
 
 /// Sends a test message to `receiver` on behalf of the user `who`. Returns the error, or an empty
 /// string on success.
-pub async fn send_test_alert(context: &AlertContext, receiver: &Receiver, who: &str) -> String {
+pub async fn send_test_alert(context: &AlertSenderHandles, receiver: &Receiver, who: &str) -> String {
     let view = context.cluster.current_cluster_view();
     let message = Arc::new(Message::test_message(who, &view.node.name, &member_names(&view), unix_time_ms()));
     let trouble = try_deliver(context, receiver, &message, &[]).await;

@@ -14,7 +14,7 @@ use komainu_proto::diagnostics::Severity;
 use komainu_view::json;
 use serde::Serialize;
 
-use super::events::{AlertEventFilter, event_alerts};
+use super::events::{AlertEventFilter, build_alerts_from_events};
 
 /// How long a warning must be present, or absent, before the change is reported. A restart takes
 /// less time and raises no alert.
@@ -262,7 +262,7 @@ impl AlertBatcher {
                 items.push(Alert::resolved(alert));
             }
         }
-        items.extend(event_alerts(events, self.reported_alerts.index, scope));
+        items.extend(build_alerts_from_events(events, self.reported_alerts.index, scope));
         let index = events.iter().map(|event| event.index).fold(self.reported_alerts.index, u64::max);
         if items.is_empty() {
             self.reported_alerts.index = index;

@@ -15,7 +15,7 @@ pub fn removed_access_control_warnings(state: &State, document: &Document) -> Ve
     let by_route: BTreeMap<_, &Service> =
         document.services.iter().map(|s| (service_match_criteria(s), s)).collect();
     let mut found = Vec::new();
-    for old in state.vip_entries_by_service().map(|vips| &vips[0].config) {
+    for old in state.per_vip_states_by_service().map(|vips| &vips[0].config) {
         // Recognise a renamed service by its VIP, port, protocol, hosts and paths.
         let Some(new) = by_name.get(old.name.as_str()).or_else(|| by_route.get(&service_match_criteria(old)))
         else {

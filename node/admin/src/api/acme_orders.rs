@@ -30,7 +30,7 @@ const MAX_PROFILE_LEN: usize = 64;
 /// # Errors
 /// Fails if the name, a host or the profile is invalid, there is no ACME account, this node has no
 /// cluster secret, or the cluster has no quorum.
-pub async fn add_order(
+pub async fn order_acme_certificate(
     context: &Context,
     request: CertificateOrderRequest,
     who: &str,
@@ -92,7 +92,7 @@ pub fn resolve_order_hosts(
 /// # Errors
 /// Fails if the request is invalid, the CA rejects it or does not respond, or the cluster has no
 /// quorum.
-pub async fn set_account(
+pub async fn create_and_store_acme_account(
     context: &Context,
     request: CertificateAccountSetRequest,
     who: &str,

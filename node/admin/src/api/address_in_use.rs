@@ -41,7 +41,7 @@ pub(super) async fn find_conflicts(
 ) -> AddressConflicts {
     let (probed, subnet_problems) = tokio::join!(
         probe_new_addresses(context, state, document),
-        separate_subnets::new_subnet_problems_in_config(context, state, document)
+        separate_subnets::subnet_problems_introduced_by_config(context, state, document)
     );
     let mut conflicts = AddressConflicts { subnet_problems, ..probed };
     if let Some(lane) = &context.data_path {

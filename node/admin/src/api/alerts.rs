@@ -62,7 +62,7 @@ pub fn list_receivers(context: &Context) -> AlertListResponse {
 ///
 /// # Errors
 /// Fails if the receiver does not exist. A failed delivery is reported in the result instead.
-pub async fn test_receivers(
+pub async fn send_test_alert_to_receivers(
     context: &Context,
     request: AlertTestRequest,
     who: &str,

@@ -22,7 +22,7 @@ pub fn shared_backend_host_warning(state: &State, service: &str, backend: &str) 
     let drained = &state.service_named(service)?.backend_named(backend)?.config;
     let address = drained.address;
     let others = state
-        .vip_entries_by_service()
+        .per_vip_states_by_service()
         .flat_map(|s| s[0].configured_backends().map(move |b| (s[0].config.name.as_str(), b)));
     let others = others.filter(|(of, b)| {
         b.config.all_addresses().iter().any(|at| drained.all_addresses().contains(at))
@@ -146,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    fn test_service_status(name: &str, admin: AdminState, addresses: &[&str]) -> ServiceStatus {
+    fn sample_service_status(name: &str, admin: AdminState, addresses: &[&str]) -> ServiceStatus {
         let address = |at: &&str| AddressStatus { address: (*at).to_owned(), ..Default::default() };
         let backend = BackendStatus {
             name: "be1".to_owned(),
@@ -166,9 +166,9 @@ mod tests {
     #[test]
     fn backends_that_share_any_address_form_one_machine() {
         let services = vec![
-            test_service_status("old", AdminState::Draining, &["192.0.2.11"]),
-            test_service_status("new", AdminState::Enabled, &["2001:db8::11", "192.0.2.11"]),
-            test_service_status("inside", AdminState::Draining, &["2001:db8::11", "10.0.0.11"]),
+            sample_service_status("old", AdminState::Draining, &["192.0.2.11"]),
+            sample_service_status("new", AdminState::Enabled, &["2001:db8::11", "192.0.2.11"]),
+            sample_service_status("inside", AdminState::Draining, &["2001:db8::11", "10.0.0.11"]),
         ];
         let status = StatusResponse { services, ..StatusResponse::default() };
         let found = group_by_machine(&status);

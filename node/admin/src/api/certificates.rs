@@ -111,7 +111,7 @@ pub fn list(state: &State, secret: Option<&ClusterKey>) -> CertificateListRespon
     let keys: Vec<String> = state.certificates.iter().map(|stored| key(stored).unwrap_or_default()).collect();
     let offered = state.certificates.iter().zip(&keys).map(|(stored, key)| CandidateCertificate {
         certificate: stored,
-        is_rsa: key.starts_with(certificate::RSA_KEY_PREFIX),
+        is_rsa: key.starts_with(certificate::RSA_KEY_DESCRIPTION_PREFIX),
         file: &stored.name,
     });
     let mut services = services_by_certificate(state, &offered.collect::<Vec<_>>());

@@ -47,13 +47,14 @@ use crate::identity::Caller;
 pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result<CommandOutcome, Status> {
     let mut trial = Vec::new();
     let state = context.replicated_state();
-    backend_dns::resolve_names_in_change(&state, &mut change).await.map_err(errors::invalid_config)?;
+    backend_dns::resolve_names_in_config_change(&state, &mut change).await.map_err(errors::invalid_config)?;
     let mut extra_warnings = side_effect_warnings(&state, &change);
     if let Some(document) = config_after_change(&state, &change) {
         extra_warnings.extend(too_many_backends_warning(context, &document));
         extra_warnings.extend(proxy::ca_validation::crl_issuer_warnings(&document));
         let conflicts = address_in_use::find_conflicts(context, &state, &document).await;
-        validate_locally(context, &state, &document, &conflicts).map_err(errors::invalid_config)?;
+        validate_against_subnets_and_nodes(context, &state, &document, &conflicts)
+            .map_err(errors::invalid_config)?;
         validate_proxy_config(context, &state, &document).await.map_err(errors::invalid_config)?;
         extra_warnings.extend(conflicts.warnings);
         trial = test_changed_health_checks(context, &state, &document).await;
@@ -64,7 +65,8 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
         change,
         Change::CertificatePut { .. } | Change::CertificateRemove { .. } | Change::CertificateOrder { .. }
     );
-    let mut outcome = context.cluster.propose(change, who).await.map_err(errors::from_propose_error)?;
+    let mut outcome =
+        context.cluster.propose(change, who).await.map_err(errors::status_from_raft_proposal_error)?;
     outcome.warnings.extend(trial.into_iter().chain(extra_warnings));
     if outcome.changed {
         info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, revision = outcome.revision, "{what}");
@@ -86,7 +88,7 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
 /// Replaces the whole configuration, or reports what would change in a dry run.
 ///
 /// # Errors
-/// Fails if the caller's role is too low, and in the same cases as [`from_propose_error`].
+/// Fails if the caller's role is too low, and in the same cases as [`status_from_raft_proposal_error`].
 pub async fn apply(
     context: &Context,
     request: ApplyRequest,
@@ -103,12 +105,12 @@ pub async fn apply(
             "include the cluster configuration in the request; an empty configuration removes all groups and services",
         )
     })?;
-    let mut document = Document::try_from(&document).map_err(errors::from_convert_error)?;
+    let mut document = Document::try_from(&document).map_err(errors::status_from_conversion_error)?;
     size_limits::check_address_counts(&document).map_err(errors::invalid_config)?;
     let state = context.replicated_state();
     password_masking::restore_passwords(&mut document, &state);
     token_masking::restore_secrets(&mut document.services, &state)
-        .and_then(|()| token_masking::restore_tracked_check_secrets(&mut document.groups, &state))
+        .and_then(|()| token_masking::unmask_secrets_in_groups(&mut document.groups, &state))
         .map_err(|problem| errors::invalid_config(vec![problem]))?;
     client_ca::enable_per_host_ca(&mut document);
     backend_dns::resolve_backend_names(&state, &mut document).await.map_err(errors::invalid_config)?;
@@ -146,7 +148,7 @@ pub async fn restore(
     let known = || history::unknown_revision_error(&state, revision);
     let (document, disabled) = match older {
         Some(mut document) => {
-            let disabled = restore_admin_states(&mut document, &state);
+            let disabled = keep_restored_backends_disabled(&mut document, &state);
             // The backends' DNS names may resolve to different addresses by now.
             backend_dns::resolve_backend_names(&state, &mut document)
                 .await
@@ -186,7 +188,10 @@ async fn dry_run_change(
 ) -> Result<ChangeResponse, Status> {
     let state = context.replicated_state();
     if let Some(expected) = if_revision.filter(|&revision| revision != state.revision) {
-        return Err(errors::from_rejection(Rejection::Revision { expected, actual: state.revision }));
+        return Err(errors::status_from_rejected_change(Rejection::Revision {
+            expected,
+            actual: state.revision,
+        }));
     }
     let conflicts = address_in_use::find_conflicts(context, &state, document).await;
     let is_viewer = caller.role < UserRole::Operator;
@@ -196,7 +201,7 @@ async fn dry_run_change(
         }
         errors::invalid_config(problems)
     };
-    validate_locally(context, &state, document, &conflicts).map_err(reject)?;
+    validate_against_subnets_and_nodes(context, &state, document, &conflicts).map_err(reject)?;
     if let Err(mut problems) = validate_proxy_config(context, &state, document).await {
         if is_viewer {
             token_masking::hide_secrets_in_proxy_problems(&mut problems, document, &state);
@@ -213,8 +218,9 @@ async fn dry_run_change(
         if is_viewer { Vec::new() } else { test_changed_health_checks(context, &state, document).await };
     let costs_clients = !warnings.is_empty() || predicts_outage(&trial);
     warnings.extend(trial);
-    warnings
-        .extend(no_backend::warnings_for_document(document, &state).into_iter().chain(conflicts.warnings));
+    warnings.extend(
+        no_backend::no_backend_warnings_for_config(document, &state).into_iter().chain(conflicts.warnings),
+    );
     warnings.extend(too_many_backends_warning(context, document));
     warnings.extend(proxy::ca_validation::crl_issuer_warnings(document));
     let outcome =
@@ -233,7 +239,7 @@ fn too_many_backends_warning(context: &Context, document: &Document) -> Option<F
 }
 
 /// Validates a configuration against this node's local subnets and the addresses of all nodes.
-fn validate_locally(
+fn validate_against_subnets_and_nodes(
     context: &Context,
     state: &State,
     document: &Document,
@@ -251,7 +257,7 @@ fn validate_locally(
     }
     validate(document, &known)?;
     let mut problems = host::local_backend_errors(document, &balancer_addresses(context));
-    problems.extend(patterns::pattern_errors(document));
+    problems.extend(patterns::regex_compile_errors(document));
     problems.extend(conflicts.subnet_problems.iter().cloned());
 
     if problems.is_empty() { Ok(()) } else { Err(problems) }
@@ -402,7 +408,7 @@ fn side_effect_warnings(state: &State, change: &Change) -> Vec<FieldWarning> {
 /// Keeps a restored revision (`document`) from re-enabling removed backends. A backend stays out of
 /// service if the event history shows that it was last draining or disabled. Returns a warning for
 /// each such backend.
-fn restore_admin_states(document: &mut Document, state: &State) -> Vec<FieldWarning> {
+fn keep_restored_backends_disabled(document: &mut Document, state: &State) -> Vec<FieldWarning> {
     let mut disabled = Vec::new();
     for (i, service) in document.services.iter_mut().enumerate() {
         let now = state.service_named(&service.name);

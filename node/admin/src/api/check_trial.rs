@@ -27,14 +27,14 @@ use super::query::query_node;
 
 /// Changed health checks are tested before a configuration is applied. This is the maximum number
 /// of services in one test.
-const MAX_SERVICES_PER_CHECK_TRIAL: usize = 32;
+const MAX_HEALTH_CHECK_TRIAL_SERVICES: usize = 32;
 /// The maximum number of backends per service that are used to test a changed health check.
 const MAX_TRIAL_BACKENDS_PER_SERVICE: usize = 8;
 /// The time limit for testing changed health checks before the configuration is applied. It is
 /// below 3 s, because a query between nodes must finish within that time.
 const HEALTH_CHECK_TRIAL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long unfinished health checks may keep running after the result of the test is known.
-const TRIAL_CHECK_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+const UNFINISHED_HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether testing a changed health check has predicted an outage. An outage means that all
 /// backends of a service would go down.
@@ -61,16 +61,16 @@ pub(super) async fn test_changed_health_checks(
     if changed.is_empty() || state.check_document(document).is_err() {
         return warnings;
     }
-    if changed.len() > MAX_SERVICES_PER_CHECK_TRIAL {
+    if changed.len() > MAX_HEALTH_CHECK_TRIAL_SERVICES {
         let reason = format!(
-            "the health checks are tested in advance for only the first {MAX_SERVICES_PER_CHECK_TRIAL} of the {} \
+            "the health checks are tested in advance for only the first {MAX_HEALTH_CHECK_TRIAL_SERVICES} of the {} \
              changed services",
             changed.len()
         );
         warnings.push(checks_not_tested_warning(&reason));
     }
     let mut by_owner: BTreeMap<NodeId, Document> = BTreeMap::new();
-    for (owner, service) in changed.into_iter().take(MAX_SERVICES_PER_CHECK_TRIAL) {
+    for (owner, service) in changed.into_iter().take(MAX_HEALTH_CHECK_TRIAL_SERVICES) {
         by_owner.entry(owner).or_default().services.push(service);
     }
     let mut queries = JoinSet::new();
@@ -160,8 +160,9 @@ pub(super) fn run_requested_health_checks(
     // Let the remaining health checks close their connections properly, because servers log an
     // aborted connection as an error.
     let finish = move || {
-        let _ = runtime
-            .block_on(async { tokio::time::timeout(TRIAL_CHECK_CLEANUP_TIMEOUT, checks.join_all()).await });
+        let _ = runtime.block_on(async {
+            tokio::time::timeout(UNFINISHED_HEALTH_CHECK_TIMEOUT, checks.join_all()).await
+        });
         runtime.shutdown_background();
     };
     let finishing = std::thread::Builder::new().name("check-trial".to_owned()).spawn(finish);
@@ -190,7 +191,7 @@ async fn run_checks(
     // Track the trial run for each service and VIP. An entry is removed as soon as one of its
     // backends passes the health check.
     let mut without_pass: BTreeMap<(String, IpAddr), HealthCheckTrialProgress> = BTreeMap::new();
-    for service in services.iter().take(MAX_SERVICES_PER_CHECK_TRIAL).flat_map(Service::split_by_vip) {
+    for service in services.iter().take(MAX_HEALTH_CHECK_TRIAL_SERVICES).flat_map(Service::split_by_vip) {
         for backend in service.backends.iter().take(MAX_TRIAL_BACKENDS_PER_SERVICE) {
             let key = (service.name.clone(), service.vip);
             without_pass.entry(key.clone()).or_default().backends_not_yet_failed += 1;

@@ -12,19 +12,19 @@ use komainu_http::proxy::ProxyStatistics;
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_proto::admin::NodeShowResponse;
 use komainu_proto::diagnostics::Warning;
-use komainu_runtime::owner_hook::AddressMoveTracker;
+use komainu_runtime::owner_hook::OwnerHookProgressTracker;
 use komainu_runtime::readiness::TrackedChecks;
 use komainu_runtime::routing::monitor::RoutingMonitor;
-use komainu_runtime::vip_probe::VipProbes;
+use komainu_runtime::vip_probe::SharedVipProbeResults;
 use tonic::Status;
 
-use crate::alerts::AlertContext;
+use crate::alerts::AlertSenderHandles;
 use crate::invitation::Invitations;
 use crate::record::HistoryStore;
 
 /// The maximum time that the API waits for this node to apply a change. The wait lets the client
 /// see the change in its next request to this node. After a timeout, the API responds anyway.
-const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCAL_RAFT_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the daemon's warnings about this node. The cluster layer reports its own warnings
 /// separately.
@@ -55,10 +55,10 @@ pub struct Context {
     /// The counters of this node's HTTP proxy.
     pub proxy_statistics: Arc<ProxyStatistics>,
     /// The end-to-end probes that this node sends to the VIPs.
-    pub vip_probes: Arc<VipProbes>,
+    pub vip_probes: Arc<SharedVipProbeResults>,
     /// Tracks whether traffic for each VIP group's addresses actually reaches the node that owns
     /// the group.
-    pub address_move_tracker: Arc<AddressMoveTracker>,
+    pub address_move_tracker: Arc<OwnerHookProgressTracker>,
     /// This node's health checker, or `None` on a witness.
     pub health_checker: Option<Arc<HealthChecker>>,
     /// The tracked checks that this node runs, or `None` on a witness.
@@ -84,7 +84,7 @@ impl Context {
         let mut view = self.cluster.cluster_view_watch();
         let seen = view.wait_for(|view| view.state.index >= index);
         // Ignore a timeout or a shutdown, because the change is already committed.
-        let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, seen).await;
+        let _ = tokio::time::timeout(LOCAL_RAFT_APPLY_TIMEOUT, seen).await;
     }
 
     /// Returns the key that encrypts the cluster's secrets.
@@ -99,8 +99,8 @@ impl Context {
     }
 
     /// Returns the parts of the daemon that are needed to send an alert.
-    pub fn alert_context(&self) -> AlertContext {
-        AlertContext { cluster: self.cluster.clone(), cluster_secret: self.cluster_secret.clone() }
+    pub fn alert_context(&self) -> AlertSenderHandles {
+        AlertSenderHandles { cluster: self.cluster.clone(), cluster_secret: self.cluster_secret.clone() }
     }
 
     /// Returns this node's copy of the replicated state.

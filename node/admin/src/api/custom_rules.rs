@@ -14,7 +14,7 @@ type RulesByService<'a> = BTreeMap<&'a str, &'a [String]>;
 
 /// Checks that the caller's role permits `change`. Only admins may change custom HAProxy rules, or
 /// expose programs running on the balancers to clients
-/// ([`exposure::authorize_local_program_exposure`]).
+/// ([`exposure::authorize_exposing_balancer_ports`]).
 ///
 /// # Errors
 /// Returns `PERMISSION_DENIED` if a caller other than an admin would add, change or remove a rule,
@@ -25,7 +25,7 @@ pub fn authorize_custom_rule_change(state: &State, change: &Change, caller: &Cal
     if caller.role == UserRole::Admin {
         return Ok(());
     }
-    exposure::authorize_local_program_exposure(state, change, caller)?;
+    exposure::authorize_exposing_balancer_ports(state, change, caller)?;
     let active = active_haproxy_rules(state);
     let requested = match change {
         Change::Apply { document, .. } => rules_by_service(&document.services),
@@ -39,7 +39,10 @@ pub fn authorize_custom_rule_change(state: &State, change: &Change, caller: &Cal
             Some(pending) if pending.revision == *revision => rules_by_service(&pending.previous.services),
             pending => {
                 let waiting = pending.as_ref().map_or("none".to_owned(), |p| p.revision.to_string());
-                return Err(errors::from_rejection(Rejection::NotAwaiting { revision: *revision, waiting }));
+                return Err(errors::status_from_rejected_change(Rejection::NotAwaiting {
+                    revision: *revision,
+                    waiting,
+                }));
             }
         },
         Change::ServiceAdd { service } => {
@@ -87,10 +90,10 @@ pub fn revision_precondition(
     match requested {
         _ if caller.role == UserRole::Admin => Ok(requested),
         Some(expected) if expected > state.revision => {
-            Err(errors::from_rejection(Rejection::Revision { expected, actual: state.revision }))
+            Err(errors::status_from_rejected_change(Rejection::Revision { expected, actual: state.revision }))
         }
         Some(_) => Ok(requested),
-        None => Ok((!active_haproxy_rules(state).is_empty() || exposure::exposes_local_programs(state))
+        None => Ok((!active_haproxy_rules(state).is_empty() || exposure::exposes_balancer_ports(state))
             .then_some(state.revision)),
     }
 }

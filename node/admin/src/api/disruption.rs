@@ -23,7 +23,7 @@ pub fn disruption_warnings(state: &State, document: &Document) -> Vec<FieldWarni
     let endpoints: BTreeSet<_> =
         document.services.iter().flat_map(|s| s.split_by_vip().map(|s| service_endpoint(&s))).collect();
     let (mut gone, mut found) = (Vec::new(), Vec::new());
-    for vips in state.vip_entries_by_service() {
+    for vips in state.per_vip_states_by_service() {
         let old = &vips[0];
         match new.get(old.config.name.as_str()) {
             Some(new) => found.extend(service_warnings(vips, new)),
@@ -65,7 +65,7 @@ fn removed_services_warning(state: &State, gone: &[&ServiceState]) -> Option<Fie
     let data = ChangeWarning::ServicesRemoved {
         services: join_names(&names),
         count: names.len() as u64,
-        all: names.len() == state.vip_entries_by_service().count(),
+        all: names.len() == state.per_vip_states_by_service().count(),
         backends: gone.iter().map(|s| s.configured_backends().count() as u64).sum(),
     };
     Some(FieldWarning::new("service", "", data))

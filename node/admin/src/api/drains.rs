@@ -19,13 +19,13 @@ pub(super) fn is_drain_awaiting_proxies<'a>(
     let newest_drain = draining.filter(|b| is_idle(b)).filter_map(|b| Some(b.drain?.started_index)).max();
     let Some(index) = newest_drain.filter(|_| service.config.mode.is_proxied()) else { return false };
     let mut proxies = view.members.iter().filter(|m| m.alive && view.state.proxies.contains(&m.node.id));
-    proxies.any(|m| !proxy_has_applied_index(response_of(m.node.id), index))
+    proxies.any(|m| !proxy_has_applied_raft_index(response_of(m.node.id), index))
 }
 
 /// Returns whether a balancer's proxy has applied the change at Raft log index `index`. Releases up
 /// to 0.5.0 do not report the proxy's index. Any response from such a release counts as a
 /// confirmation.
-fn proxy_has_applied_index(response: Option<&CountersAnswer>, index: u64) -> bool {
+fn proxy_has_applied_raft_index(response: Option<&CountersAnswer>, index: u64) -> bool {
     response.is_some_and(|response| response.proxy_applied_index.is_none_or(|applied| applied >= index))
 }
 
@@ -36,9 +36,9 @@ mod tests {
     #[test]
     fn proxy_that_lags_or_does_not_respond_has_not_applied_a_drain() {
         let response = |proxy_applied_index| CountersAnswer { proxy_applied_index, ..Default::default() };
-        assert!(!proxy_has_applied_index(None, 7));
-        assert!(!proxy_has_applied_index(Some(&response(Some(6))), 7));
-        assert!(proxy_has_applied_index(Some(&response(Some(7))), 7));
-        assert!(proxy_has_applied_index(Some(&response(None)), 7));
+        assert!(!proxy_has_applied_raft_index(None, 7));
+        assert!(!proxy_has_applied_raft_index(Some(&response(Some(6))), 7));
+        assert!(proxy_has_applied_raft_index(Some(&response(Some(7))), 7));
+        assert!(proxy_has_applied_raft_index(Some(&response(None)), 7));
     }
 }

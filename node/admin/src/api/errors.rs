@@ -12,9 +12,9 @@ use tonic::{Code, Status};
 use crate::name_hint;
 
 /// Returns the status for a failed proposal.
-pub fn from_propose_error(error: ProposeError) -> Status {
+pub fn status_from_raft_proposal_error(error: ProposeError) -> Status {
     match error {
-        ProposeError::Rejected(refusal) => from_rejection(refusal),
+        ProposeError::Rejected(refusal) => status_from_rejected_change(refusal),
         // Do not return UNAVAILABLE, because the change may have been applied. That status promises
         // that nothing was applied, and client libraries retry on it.
         ProposeError::StoreFailed { maybe_applied: true, .. } => Status::deadline_exceeded(error.to_string()),
@@ -36,12 +36,12 @@ pub fn from_join_error(node: &NodeIdentity, error: ProposeError) -> Status {
              secret_file in its node file and start it",
             node.id.0, node.name, node.address, node.id.0
         )),
-        error => from_propose_error(error),
+        error => status_from_raft_proposal_error(error),
     }
 }
 
 /// Returns the status for a change that the state machine rejected.
-pub fn from_rejection(refused: Rejection) -> Status {
+pub fn status_from_rejected_change(refused: Rejection) -> Status {
     let code = match &refused {
         Rejection::Invalid(_) => return status_from_problems(Vec::new(), refused),
         Rejection::Value { .. } => Code::InvalidArgument,
@@ -68,7 +68,7 @@ pub fn invalid_config(found: Vec<state::ConfigProblem>) -> Status {
 }
 
 /// Returns the status for a message that cannot be converted to a domain type.
-pub fn from_convert_error(error: ConvertError) -> Status {
+pub fn status_from_conversion_error(error: ConvertError) -> Status {
     error_details::grpc_status_with_error_details(Code::InvalidArgument, vec![error.into()])
 }
 
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn grpc_unavailable_is_returned_only_if_nothing_was_changed() {
         let disk = |begun| {
-            from_propose_error(ProposeError::StoreFailed {
+            status_from_raft_proposal_error(ProposeError::StoreFailed {
                 why: "node lb1: disk full".to_owned(),
                 maybe_applied: begun,
             })
@@ -122,8 +122,8 @@ mod tests {
         assert_eq!(disk(false).code(), Code::Unavailable);
         assert_eq!(disk(true).code(), Code::DeadlineExceeded);
         assert!(disk(true).message().contains("may have been made"));
-        assert_eq!(from_propose_error(ProposeError::NoLeader).code(), Code::Unavailable);
-        assert_eq!(from_propose_error(ProposeError::Stopping).code(), Code::Unavailable);
-        assert_eq!(from_propose_error(ProposeError::Timeout).code(), Code::DeadlineExceeded);
+        assert_eq!(status_from_raft_proposal_error(ProposeError::NoLeader).code(), Code::Unavailable);
+        assert_eq!(status_from_raft_proposal_error(ProposeError::Stopping).code(), Code::Unavailable);
+        assert_eq!(status_from_raft_proposal_error(ProposeError::Timeout).code(), Code::DeadlineExceeded);
     }
 }

@@ -20,7 +20,7 @@ use crate::identity::Caller;
 /// A setting that lets clients reach programs on the balancers. Each variant holds the name of the
 /// setting's group or service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum LocalProgramExposure<'d> {
+enum SettingExposingBalancerPorts<'d> {
     /// A group has `local = true`.
     AllPorts(&'d str),
     /// A VIP group exposes this port of the balancer through `local_ports`.
@@ -39,20 +39,20 @@ enum LocalProgramExposure<'d> {
     ServicePorts(&'d str, Protocol, Ports, Option<u16>),
 }
 
-impl LocalProgramExposure<'_> {
+impl SettingExposingBalancerPorts<'_> {
     fn describe(self) -> String {
         match self {
-            LocalProgramExposure::AllPorts(group)
-            | LocalProgramExposure::LocalPort(group, _)
-            | LocalProgramExposure::LocalVip(group, _) => {
+            SettingExposingBalancerPorts::AllPorts(group)
+            | SettingExposingBalancerPorts::LocalPort(group, _)
+            | SettingExposingBalancerPorts::LocalVip(group, _) => {
                 format!("local delivery in group \"{}\"", truncate_text(group))
             }
-            LocalProgramExposure::TrackedCheck(group, _) => {
+            SettingExposingBalancerPorts::TrackedCheck(group, _) => {
                 format!("a tracked check of group \"{}\"", truncate_text(group))
             }
-            LocalProgramExposure::LoopbackBackend(service, ..)
-            | LocalProgramExposure::ServiceVip(service, _)
-            | LocalProgramExposure::ServicePorts(service, ..) => {
+            SettingExposingBalancerPorts::LoopbackBackend(service, ..)
+            | SettingExposingBalancerPorts::ServiceVip(service, _)
+            | SettingExposingBalancerPorts::ServicePorts(service, ..) => {
                 format!("a loopback backend of service \"{}\"", truncate_text(service))
             }
         }
@@ -66,7 +66,7 @@ impl LocalProgramExposure<'_> {
 /// # Errors
 /// Returns `PERMISSION_DENIED` if another caller would add or change local delivery or a loopback
 /// backend, would confirm a revision that did so, or would roll back its removal.
-pub fn authorize_local_program_exposure(
+pub fn authorize_exposing_balancer_ports(
     state: &State,
     change: &Change,
     caller: &Caller,
@@ -77,23 +77,19 @@ pub fn authorize_local_program_exposure(
     let active = state.document();
     let previous = state.pending.as_ref().map(|pending| &pending.previous);
     let added = match change {
-        Change::Apply { document, .. } => first_newly_exposed_program(&active, document),
+        Change::Apply { document, .. } => first_new_port_exposure(&active, document),
         Change::Restore { revision } => {
-            state.revision(*revision).and_then(|older| first_newly_exposed_program(&active, &older.document))
+            state.revision(*revision).and_then(|older| first_new_port_exposure(&active, &older.document))
         }
-        Change::Confirm { .. } => {
-            previous.and_then(|previous| first_newly_exposed_program(previous, &active))
-        }
-        Change::Rollback { .. } => {
-            previous.and_then(|previous| first_newly_exposed_program(&active, previous))
-        }
+        Change::Confirm { .. } => previous.and_then(|previous| first_new_port_exposure(previous, &active)),
+        Change::Rollback { .. } => previous.and_then(|previous| first_new_port_exposure(&active, previous)),
         Change::ServiceAdd { service } => {
             loopback_backend_exposures(service).first().map(|found| found.describe())
         }
         Change::BackendAdd { service, backend } => {
             let loopback = backend.addresses.iter().chain([&backend.address]).find(|at| at.is_loopback());
             loopback.map(|address| {
-                LocalProgramExposure::LoopbackBackend(service, *address, backend.port).describe()
+                SettingExposingBalancerPorts::LoopbackBackend(service, *address, backend.port).describe()
             })
         }
         _ => None,
@@ -109,53 +105,65 @@ pub fn authorize_local_program_exposure(
 }
 
 /// Returns whether the active configuration lets clients reach programs on the balancers.
-pub fn exposes_local_programs(state: &State) -> bool {
-    !local_program_exposures(&state.document()).is_empty()
+pub fn exposes_balancer_ports(state: &State) -> bool {
+    !settings_exposing_balancer_ports(&state.document()).is_empty()
 }
 
 /// Compares the settings that expose programs on the balancers to clients. Returns a description of
 /// the first such setting that is in `after` but not in `before`.
-fn first_newly_exposed_program(before: &Document, after: &Document) -> Option<String> {
-    let known = local_program_exposures(before);
-    local_program_exposures(after)
+fn first_new_port_exposure(before: &Document, after: &Document) -> Option<String> {
+    let known = settings_exposing_balancer_ports(before);
+    settings_exposing_balancer_ports(after)
         .into_iter()
         .find(|found| !known.contains(found))
-        .map(LocalProgramExposure::describe)
+        .map(SettingExposingBalancerPorts::describe)
 }
 
-fn local_program_exposures(document: &Document) -> BTreeSet<LocalProgramExposure<'_>> {
-    let mut found: BTreeSet<LocalProgramExposure<'_>> =
+fn settings_exposing_balancer_ports(document: &Document) -> BTreeSet<SettingExposingBalancerPorts<'_>> {
+    let mut found: BTreeSet<SettingExposingBalancerPorts<'_>> =
         document.services.iter().flat_map(loopback_backend_exposures).collect();
     for group in &document.groups {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         let hash = |tracked: &TrackedCheck| hasher.hash_one((tracked.address, &tracked.check));
         found.extend(
-            group.track.iter().map(|check| LocalProgramExposure::TrackedCheck(&group.name, hash(check))),
+            group
+                .track
+                .iter()
+                .map(|check| SettingExposingBalancerPorts::TrackedCheck(&group.name, hash(check))),
         );
     }
     for group in document.groups.iter().filter(|group| group.delivers_to_host_stack()) {
         let name = group.name.as_str();
-        found.extend(group.local.then_some(LocalProgramExposure::AllPorts(name)));
-        found.extend(group.local_ports.iter().map(|port| LocalProgramExposure::LocalPort(name, *port)));
+        found.extend(group.local.then_some(SettingExposingBalancerPorts::AllPorts(name)));
         found.extend(
-            group.vips.iter().chain(&group.inside_vips).map(|vip| LocalProgramExposure::LocalVip(name, *vip)),
+            group.local_ports.iter().map(|port| SettingExposingBalancerPorts::LocalPort(name, *port)),
+        );
+        found.extend(
+            group
+                .vips
+                .iter()
+                .chain(&group.inside_vips)
+                .map(|vip| SettingExposingBalancerPorts::LocalVip(name, *vip)),
         );
     }
     found
 }
 
-fn loopback_backend_exposures(service: &Service) -> Vec<LocalProgramExposure<'_>> {
+fn loopback_backend_exposures(service: &Service) -> Vec<SettingExposingBalancerPorts<'_>> {
     let name = service.name.as_str();
     let mut found = Vec::new();
     for backend in &service.backends {
         let loopback = backend.addresses.iter().chain([&backend.address]).filter(|at| at.is_loopback());
         found.extend(
-            loopback.map(|address| LocalProgramExposure::LoopbackBackend(name, *address, backend.port)),
+            loopback
+                .map(|address| SettingExposingBalancerPorts::LoopbackBackend(name, *address, backend.port)),
         );
     }
     if !found.is_empty() {
-        found.extend(service.addresses().iter().map(|vip| LocalProgramExposure::ServiceVip(name, *vip)));
-        found.push(LocalProgramExposure::ServicePorts(
+        found.extend(
+            service.addresses().iter().map(|vip| SettingExposingBalancerPorts::ServiceVip(name, *vip)),
+        );
+        found.push(SettingExposingBalancerPorts::ServicePorts(
             name,
             service.protocol,
             service.ports(),
@@ -193,7 +201,7 @@ mod tests {
         let mut state = State::default();
         state.apply(1, &Command::from_leader(0, apply(active.clone()))).unwrap();
         let is_allowed = |change: &Change, role| {
-            authorize_local_program_exposure(&state, change, &Caller { name: "anna".to_owned(), role })
+            authorize_exposing_balancer_ports(&state, change, &Caller { name: "anna".to_owned(), role })
                 .is_ok()
         };
         type DocumentEditFn = fn(&mut Document);

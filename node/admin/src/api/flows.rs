@@ -142,7 +142,7 @@ pub(super) async fn trace(context: &Context, request: TraceRequest) -> Result<Tr
     let new_by = describe_stateful_scheduler(&found.config).filter(|_| trace.new.is_none() && is_allowed);
     let mut reason = trace.reason;
     if requested.config.mode.is_proxied() {
-        reason = format!("{}; {reason}", describe_proxy_decision(requested, client.ip()));
+        reason = format!("{}; {reason}", describe_whether_proxy_accepts_client(requested, client.ip()));
     }
     if view.leader.is_none() && view.leases.iter().all(|lease| lease.group != found.group) {
         reason += "; but nothing is forwarded, because the cluster has no leader and no node holds a lease";
@@ -171,7 +171,7 @@ fn describe_stateful_scheduler(service: &domain::Service) -> Option<&'static str
 
 /// Describes whether the proxy would accept a request or connection from `client`. The text names
 /// no backend, because the data path knows only which proxy gets the connection.
-fn describe_proxy_decision(service: &ServiceState, client: IpAddr) -> String {
+fn describe_whether_proxy_accepts_client(service: &ServiceState, client: IpAddr) -> String {
     let config = &service.config;
     let unit = if config.mode == domain::Mode::Http { "request" } else { "connection" };
     if !config.allows_client(client) {
@@ -210,7 +210,7 @@ fn backend_name(service: &ServiceState, id: u32) -> Option<String> {
 }
 
 fn service_named<'a>(state: &'a State, name: &str) -> Result<&'a ServiceState, Status> {
-    let known = state.vip_entries_by_service().map(|s| s[0].config.name.as_str());
+    let known = state.per_vip_states_by_service().map(|s| s[0].config.name.as_str());
     state.service_named(name).map(AsRef::as_ref).ok_or_else(|| errors::not_found("service", name, known))
 }
 

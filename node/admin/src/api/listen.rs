@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use axum::middleware;
 use komainu_config::limits::MAX_API_REQUEST_BYTES;
-use komainu_config::node::{NodeConfig, RemoteAdmin};
+use komainu_config::node::{NodeConfig, RemoteAdminListenerConfig};
 use komainu_proto::admin::admin_server::{AdminServer, SERVICE_NAME};
 use komainu_proto::{FILE_DESCRIPTOR_SET, MAX_MESSAGE_LEN};
 use komainu_system::listener_retry::{PendingListener, UnavailableListeners};
@@ -100,7 +100,7 @@ impl Listeners {
     /// Fails if another process uses the socket, its directory cannot be created, the address is in
     /// use, or the certificates are unusable.
     pub async fn open(config: &NodeConfig, missing: &UnavailableListeners) -> Result<Self, ServeError> {
-        let open = |remote: &RemoteAdmin| {
+        let open = |remote: &RemoteAdminListenerConfig| {
             TlsListener::open(remote)
                 .map_err(|reason| ServeError::TlsListener { address: remote.listen, reason })
         };

@@ -34,7 +34,7 @@ impl<'v> Maintenance<'v> {
 
     /// Lowers the severity to `info` if maintenance explains the warning. A critical warning is
     /// never lowered.
-    pub(crate) fn lower_warning_severity(&self, warning: &mut Warning) {
+    pub(crate) fn downgrade_warning_caused_by_maintenance(&self, warning: &mut Warning) {
         if warning.level() == Severity::Warning && self.is_cause_of_warning(warning) {
             warning.severity = Severity::Info.to_string();
             warning.text = format!(
@@ -70,7 +70,7 @@ mod tests {
             let nodes = nodes.iter().map(ToString::to_string).collect();
             let mut warning = Warning { nodes, ..condition.to_wire() };
             Maintenance { drained_balancers: vec!["lb2"], undrained_balancer_count: in_service }
-                .lower_warning_severity(&mut warning);
+                .downgrade_warning_caused_by_maintenance(&mut warning);
             warning.level()
         };
         let unreachable = |node: &str| Condition::NodeUnreachable { node: node.to_owned() };

@@ -64,7 +64,7 @@ pub(super) fn merge_backend_status(first: BackendStatus, further: Vec<BackendSta
 /// gets its own warning.
 pub(super) fn service_warnings(state: &State) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    for vips in state.vip_entries_by_service() {
+    for vips in state.per_vip_states_by_service() {
         let first = warning_for_vip(&vips[0], String::new());
         if vips[1..].iter().all(|service| warning_for_vip(service, String::new()) == first) {
             warnings.extend(first);
@@ -84,7 +84,7 @@ fn warning_for_vip(state: &Arc<ServiceState>, vip: String) -> Option<Warning> {
         Some(Warning::AllBackendsDown { service, vip })
     } else if let Some(reason) = no_backend::unavailable_reason(state) {
         Some(Warning::NoBackendAvailable { service, vip, reason })
-    } else if state.is_using_backups() {
+    } else if state.is_using_backup_backends() {
         Some(Warning::ServiceOnBackups { service, vip })
     } else {
         let (missing, expected) =

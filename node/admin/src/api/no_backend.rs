@@ -47,7 +47,7 @@ fn is_redirect_only(service: &Service) -> bool {
 /// Returns a warning for each selected service that accepts no new connections.
 pub fn no_backend_warnings(state: &State, is_selected: impl Fn(&ServiceState) -> bool) -> Vec<FieldWarning> {
     let services =
-        state.vip_entries_by_service().enumerate().flat_map(|(i, vips)| vips.iter().map(move |s| (i, s)));
+        state.per_vip_states_by_service().enumerate().flat_map(|(i, vips)| vips.iter().map(move |s| (i, s)));
     let services = services.filter(|(_, s)| is_selected(s) && !is_redirect_only(&s.config));
     services
         .filter_map(|(i, s)| {
@@ -58,7 +58,7 @@ pub fn no_backend_warnings(state: &State, is_selected: impl Fn(&ServiceState) ->
 
 /// Like [`no_backend_warnings`], but for a configuration that has not been applied. The current states of its
 /// backends are taken from `state`.
-pub fn warnings_for_document(document: &Document, state: &State) -> Vec<FieldWarning> {
+pub fn no_backend_warnings_for_config(document: &Document, state: &State) -> Vec<FieldWarning> {
     let services = document.services.iter().enumerate().filter(|(_, s)| !is_redirect_only(s));
     let vips = services.flat_map(|(i, s)| s.split_by_vip().enumerate().map(move |(at, s)| (i, at > 0, s)));
     vips.filter_map(|(i, is_further, s)| {

@@ -38,7 +38,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The evidence from which this node concludes that clients are not served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum OutageEvidence {
+enum OutageDetectionSource {
     /// The replicated state or a VIP probe shows the outage.
     ClusterStateOrProbe,
     /// This node knows no Raft leader, and its own lease on the VIP group has expired.
@@ -53,7 +53,7 @@ enum OutageEvidence {
 #[derive(Debug, Default)]
 struct OutageTracker {
     /// Each ongoing outage with the time at which it was last saved.
-    ongoing_outages: BTreeMap<(OutageEvidence, &'static str, String), (Outage, u64)>,
+    ongoing_outages: BTreeMap<(OutageDetectionSource, &'static str, String), (Outage, u64)>,
     /// Suspected outages that have ended. Each one is recorded only if its VIP group then changes
     /// owner. The owner change confirms that the previous owner had failed.
     unconfirmed_outages: Vec<Outage>,
@@ -72,7 +72,8 @@ impl OutageTracker {
         let had_lost_leader = std::mem::replace(&mut self.has_lost_leader, term.is_none());
         let Some(term) = term else { return };
         if had_lost_leader && term == self.last_leader_term && are_balancers_alive {
-            self.ongoing_outages.retain(|(evidence, ..), _| *evidence != OutageEvidence::OwnerUnreachable);
+            self.ongoing_outages
+                .retain(|(evidence, ..), _| *evidence != OutageDetectionSource::OwnerUnreachable);
             self.unconfirmed_outages.clear();
         }
         self.last_leader_term = term;
@@ -82,7 +83,7 @@ impl OutageTracker {
     /// written to disk.
     fn update_from_warnings(
         &mut self,
-        observed: Vec<(OutageEvidence, Warning)>,
+        observed: Vec<(OutageDetectionSource, Warning)>,
         state: &State,
         now_ms: u64,
     ) -> Vec<Outage> {
@@ -96,13 +97,14 @@ impl OutageTracker {
                     code: warning.code().to_owned(),
                     subject: warning.subject(),
                     summary: warning.summary(),
-                    leader_lost_at: (evidence != OutageEvidence::ClusterStateOrProbe).then_some(state.index),
+                    leader_lost_at: (evidence != OutageDetectionSource::ClusterStateOrProbe)
+                        .then_some(state.index),
                     ..Outage::default()
                 };
                 (outage, now_ms)
             });
             outage.until_ms = now_ms;
-            if evidence != OutageEvidence::OwnerUnreachable && now_ms >= saved_ms + SAVE_INTERVAL_MS {
+            if evidence != OutageDetectionSource::OwnerUnreachable && now_ms >= saved_ms + SAVE_INTERVAL_MS {
                 to_save.push(outage.clone());
                 saved_ms = now_ms;
             }
@@ -111,7 +113,7 @@ impl OutageTracker {
         for ((evidence, ..), (outage, _)) in ended {
             match evidence {
                 _ if outage.until_ms.saturating_sub(outage.at_ms) < MIN_OUTAGE_MS / 2 => {}
-                OutageEvidence::OwnerUnreachable => self.unconfirmed_outages.push(outage),
+                OutageDetectionSource::OwnerUnreachable => self.unconfirmed_outages.push(outage),
                 _ => to_save.push(Outage { until_ms: now_ms, ..outage }),
             }
         }
@@ -133,7 +135,7 @@ impl OutageTracker {
         let certain = self
             .ongoing_outages
             .iter()
-            .filter(|((evidence, ..), _)| *evidence != OutageEvidence::OwnerUnreachable);
+            .filter(|((evidence, ..), _)| *evidence != OutageDetectionSource::OwnerUnreachable);
         certain.map(|(_, (outage, _))| Outage { ongoing: true, ..outage.clone() }).collect()
     }
 }
@@ -148,19 +150,19 @@ fn owner_change_after_outage<'s>(state: &'s State, outage: &Outage) -> Option<&'
 }
 
 /// Returns the critical warnings that mean an outage for clients.
-fn observe_outages(context: &Context, view: &ClusterView) -> Vec<(OutageEvidence, Warning)> {
+fn current_outage_warnings(context: &Context, view: &ClusterView) -> Vec<(OutageDetectionSource, Warning)> {
     // A node that was removed from the cluster has no current state to judge from.
     if view.raft_id == 0 {
         return Vec::new();
     }
     let unowned =
         view.state.groups.iter().filter(|group| ownership::effective_owner(group, view, None).is_none());
-    let mut observed: Vec<(OutageEvidence, Warning)> = unowned
+    let mut observed: Vec<(OutageDetectionSource, Warning)> = unowned
         .map(|group| {
             let evidence = match group.owner {
-                _ if view.leader.is_some() => OutageEvidence::ClusterStateOrProbe,
-                Some(owner) if owner == view.node.id => OutageEvidence::OwnLeaseExpired,
-                _ => OutageEvidence::OwnerUnreachable,
+                _ if view.leader.is_some() => OutageDetectionSource::ClusterStateOrProbe,
+                Some(owner) if owner == view.node.id => OutageDetectionSource::OwnLeaseExpired,
+                _ => OutageDetectionSource::OwnerUnreachable,
             };
             (evidence, Warning::GroupWithoutOwner { group: group.config.name.clone() })
         })
@@ -175,7 +177,7 @@ fn observe_outages(context: &Context, view: &ClusterView) -> Vec<(OutageEvidence
             .chain(of_tracked_checks)
             .chain(of_routes)
             .filter(|warning| warning.severity() == Severity::Critical);
-        observed.extend(critical.map(|warning| (OutageEvidence::ClusterStateOrProbe, warning)));
+        observed.extend(critical.map(|warning| (OutageDetectionSource::ClusterStateOrProbe, warning)));
     }
     observed
 }
@@ -193,7 +195,8 @@ pub(super) async fn record_outages(context: &Context) {
         let are_balancers_alive = view.members.iter().all(|m| m.alive || m.node.role != Role::Balancer);
         tracker.observe_leader(view.leader.is_some().then_some(view.term), are_balancers_alive);
         let now_ms = unix_time_ms();
-        let mut to_save = tracker.update_from_warnings(observe_outages(context, &view), &view.state, now_ms);
+        let mut to_save =
+            tracker.update_from_warnings(current_outage_warnings(context, &view), &view.state, now_ms);
         to_save.extend(restarts.record_poll(&view));
         to_save.extend(pauses.record_poll(Poll::from_view(&view, now_ms)));
         if !to_save.is_empty() {
@@ -257,7 +260,11 @@ mod isolation_tests {
             tracker.observe_leader(None, false);
             assert!(
                 tracker
-                    .update_from_warnings(vec![(OutageEvidence::OwnerUnreachable, warning)], &state, now_ms)
+                    .update_from_warnings(
+                        vec![(OutageDetectionSource::OwnerUnreachable, warning)],
+                        &state,
+                        now_ms
+                    )
                     .is_empty()
             );
         }

@@ -25,9 +25,9 @@ use komainu_proto::cluster::{
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
 use komainu_runtime::neighbours;
-use komainu_runtime::owner_hook::AddressMoveTracker;
+use komainu_runtime::owner_hook::OwnerHookProgressTracker;
 use komainu_runtime::vip_probe::{
-    ConnectionBackendLookupFn, ProbeContext, ServiceProbeResult as ProbeResult, VipProbes,
+    ConnectionBackendLookupFn, ProbeContext, ServiceProbeResult as ProbeResult, SharedVipProbeResults,
 };
 use prost::Message;
 use tonic::Status;
@@ -45,8 +45,8 @@ pub struct NodeQueryHandler {
     data_path: Option<SharedPacketDataPath>,
     flow_sync_progress: FlowSyncProgressFn,
     proxy_statistics: Arc<ProxyStatistics>,
-    vip_probes: Arc<VipProbes>,
-    address_move_tracker: Arc<AddressMoveTracker>,
+    vip_probes: Arc<SharedVipProbeResults>,
+    address_move_tracker: Arc<OwnerHookProgressTracker>,
     cluster: OnceLock<ClusterHandle>,
     warning_source: OnceLock<WarningSource>,
     api_context: OnceLock<Context>,
@@ -60,8 +60,8 @@ impl NodeQueryHandler {
         lane: Option<SharedPacketDataPath>,
         followers: FlowSyncProgressFn,
         counted: Arc<ProxyStatistics>,
-        vip_probes: Arc<VipProbes>,
-        delivery: Arc<AddressMoveTracker>,
+        vip_probes: Arc<SharedVipProbeResults>,
+        delivery: Arc<OwnerHookProgressTracker>,
     ) -> Self {
         let (cluster, warnings, context) = (OnceLock::new(), OnceLock::new(), OnceLock::new());
         NodeQueryHandler {
@@ -84,13 +84,13 @@ impl NodeQueryHandler {
     }
 
     /// Sets the source of this node's warnings, so that responses can include them.
-    pub fn attach_warnings(&self, warnings: WarningSource) {
+    pub fn set_warning_source(&self, warnings: WarningSource) {
         let _ = self.warning_source.set(warnings);
     }
 
     /// Sets the API context, so that the handler can respond to queries for node details and
     /// history.
-    pub fn attach_context(&self, context: Context) {
+    pub fn set_api_context(&self, context: Context) {
         let _ = self.api_context.set(context);
     }
 }
@@ -122,7 +122,7 @@ impl PeerQueryHandler for NodeQueryHandler {
                 );
                 let answer =
                     handle_data_path_query(self.data_path.as_ref(), known, self.cluster.get(), query);
-                add_tracked_check_states(answer, self.api_context.get())
+                add_group_health_check_states(answer, self.api_context.get())
             }
             Ok(NodeQuery { query: None }) => {
                 Answer::Refused("the node's release does not support this query; upgrade the node".to_owned())
@@ -163,13 +163,13 @@ fn local_warnings(cluster: Option<&ClusterHandle>, warnings: Option<&WarningSour
     let peer_warnings = about_peers.map(|warning| warning.to_wire()).collect();
     let mut all = view.map(|view| view.warnings).unwrap_or_default();
     all.extend(warnings.map(|collect| collect()).unwrap_or_default());
-    let (warnings, notices) = encode_for_peers(cluster, &all);
+    let (warnings, notices) = encode_warnings_for_peers(cluster, &all);
     Answer::Notices(NoticesAnswer { notices, warnings, peer_warnings })
 }
 
 /// Encodes warnings for other nodes in two forms: as structured data, and as the plain text that
 /// releases up to 0.4.0 expect.
-fn encode_for_peers(
+fn encode_warnings_for_peers(
     cluster: Option<&ClusterHandle>,
     warnings: &[Warning],
 ) -> (Vec<admin::Warning>, Vec<String>) {
@@ -209,7 +209,7 @@ fn handle_node_query(context: &Context, query: &Query) -> Answer {
 }
 
 /// If `answer` is a counters response, adds the states of this node's tracked checks to it.
-fn add_tracked_check_states(mut answer: Answer, context: Option<&Context>) -> Answer {
+fn add_group_health_check_states(mut answer: Answer, context: Option<&Context>) -> Answer {
     if let Answer::Counters(counters) = &mut answer
         && let Some(context) = context
         && let Some(checks) = &context.tracked_checks
@@ -231,8 +231,8 @@ fn handle_data_path_query(
     (followers, counted, vip_probes, delivery): (
         &FlowSyncProgressFn,
         &ProxyStatistics,
-        &VipProbes,
-        &AddressMoveTracker,
+        &SharedVipProbeResults,
+        &OwnerHookProgressTracker,
     ),
     cluster: Option<&ClusterHandle>,
     query: Query,
@@ -259,7 +259,8 @@ fn handle_data_path_query(
             };
             let view = cluster.map(ClusterHandle::current_cluster_view);
             let found = view.map(|view| [vip_probes.warnings(&view), delivery.warnings(&view)].concat());
-            let (answer_warnings, answer_notices) = encode_for_peers(cluster, &found.unwrap_or_default());
+            let (answer_warnings, answer_notices) =
+                encode_warnings_for_peers(cluster, &found.unwrap_or_default());
             Answer::Counters(CountersAnswer {
                 backends,
                 leases: cluster.map(held_leases).unwrap_or_default(),
@@ -290,7 +291,7 @@ fn handle_data_path_query(
             Answer::Subnets(super::separate_subnets::subnets_response(&lane.links(), delivery.is_routed()))
         }
         Query::Persistence(query) => Answer::Persistence(counted.stick_table_store().changes_since(&query)),
-        Query::Moves(MovesQuery {}) => match delivery.move_progress_response() {
+        Query::Moves(MovesQuery {}) => match delivery.vip_move_progress_response() {
             Some(moves) => Answer::Moves(moves),
             None => Answer::Refused(
                 "this node has no owner hook (a script that moves the VIPs to \
@@ -431,7 +432,7 @@ pub async fn query_node(context: &Context, node: NodeId, query: Query) -> Result
             query => {
                 let known = (&followers, &*counted, &*vip_probes, &*delivery);
                 let answer = handle_data_path_query(lane.as_ref(), known, Some(&cluster), query);
-                add_tracked_check_states(answer, Some(&context))
+                add_group_health_check_states(answer, Some(&context))
             }
         };
         tokio::task::spawn_blocking(run_query)

@@ -43,7 +43,7 @@ async fn record_events_and_traffic(context: &Context) {
             last = state.events.back().map(|event| (event.index, event.wall_ms));
         }
         tokio::select! {
-            _ = sample_timer.tick() => sample_counters(context).await,
+            _ = sample_timer.tick() => record_traffic_counter_sample(context).await,
             changed = views.changed() => match changed {
                 Ok(()) => tokio::time::sleep(EVENT_BATCH_DELAY).await,
                 Err(_) => return,
@@ -54,7 +54,7 @@ async fn record_events_and_traffic(context: &Context) {
 
 /// Samples the balancers' counters to bring the history up to date. Does nothing on a witness,
 /// because only balancers record traffic.
-pub async fn sample_counters(context: &Context) {
+pub async fn record_traffic_counter_sample(context: &Context) {
     if context.data_path.is_none() {
         return;
     }

@@ -31,11 +31,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn build_report(context: &Context, request: ReportRequest) -> Result<ReportResponse, Status> {
     let state = context.replicated_state();
     if let Some(service) = request.service.as_ref().filter(|name| state.service_named(name).is_none()) {
-        let known = state.vip_entries_by_service().map(|s| s[0].config.name.as_str());
+        let known = state.per_vip_states_by_service().map(|s| s[0].config.name.as_str());
         return Err(errors::not_found("service", service, known));
     }
-    let (since_ms, until_ms) = clamp_period(Some(request.since_unix_ms), request.until_unix_ms)?;
-    recorder::sample_counters(context).await;
+    let (since_ms, until_ms) = clamp_to_retention_period(Some(request.since_unix_ms), request.until_unix_ms)?;
+    recorder::record_traffic_counter_sample(context).await;
     let builder = collect_history(context, since_ms, until_ms, request.service, false).await;
     tokio::task::spawn_blocking(move || builder.build(&state))
         .await
@@ -43,7 +43,7 @@ pub async fn build_report(context: &Context, request: ReportRequest) -> Result<R
 }
 
 /// Returns whether a request asks for events that may exist only in the history on disk.
-pub fn report_needs_stored_history(request: &EventsRequest) -> bool {
+pub fn request_needs_history_on_disk(request: &EventsRequest) -> bool {
     request.since_unix_ms.is_some() || request.until_unix_ms.is_some() || request.newest.is_some()
 }
 
@@ -52,7 +52,7 @@ pub fn report_needs_stored_history(request: &EventsRequest) -> bool {
 /// # Errors
 /// Fails if the period is empty.
 pub async fn events_in_period(context: &Context, request: &EventsRequest) -> Result<Vec<Event>, Status> {
-    let (since_ms, until_ms) = clamp_period(request.since_unix_ms, request.until_unix_ms)?;
+    let (since_ms, until_ms) = clamp_to_retention_period(request.since_unix_ms, request.until_unix_ms)?;
     let mut events = collect_history(context, since_ms, until_ms, None, true)
         .await
         .into_events(&context.replicated_state());
@@ -76,7 +76,7 @@ pub async fn recent_events(context: &Context) -> Vec<Event> {
 }
 
 /// Clamps a requested period to the retention period, which ends now.
-fn clamp_period(since_ms: Option<u64>, until_ms: Option<u64>) -> Result<(u64, u64), Status> {
+fn clamp_to_retention_period(since_ms: Option<u64>, until_ms: Option<u64>) -> Result<(u64, u64), Status> {
     let now = unix_time_ms();
     // Add 1 ms to include events of the current millisecond.
     let until = until_ms.unwrap_or(u64::MAX).min(now + 1);
@@ -107,7 +107,7 @@ async fn collect_history(
     service: Option<String>,
     only_events: bool,
 ) -> ReportBuilder {
-    let _reading = context.history_store.report_lock.lock().await;
+    let _reading = context.history_store.report_generation_lock.lock().await;
     let mut builder = ReportBuilder::new(since_ms, until_ms, service);
     // Read beyond the period, because an outage may have begun before it and ended after it.
     let (from, to) = match only_events {

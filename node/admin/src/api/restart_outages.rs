@@ -32,11 +32,11 @@ pub(super) struct RestartDetector {
     path: PathBuf,
     /// The VIP groups that this node owned before the daemon restarted. A group is removed from
     /// this list when it gets an owner again.
-    orphaned_groups: OwnedGroups,
+    groups_ownerless_since_restart: OwnedGroups,
     /// An upper bound on the time at which the previous daemon process stopped, in Unix
     /// milliseconds.
     latest_possible_stop_time_ms: u64,
-    saved_groups: OwnedGroups,
+    owned_groups_on_disk: OwnedGroups,
     /// The start time and the background task of the latest write to the file of owned VIP groups.
     last_write: Option<(Instant, JoinHandle<()>)>,
 }
@@ -50,9 +50,9 @@ impl RestartDetector {
             spawn_blocking(move || read_file(&reading)).await.ok().flatten().unwrap_or_default();
         RestartDetector {
             path,
-            orphaned_groups: groups.clone(),
+            groups_ownerless_since_restart: groups.clone(),
             latest_possible_stop_time_ms,
-            saved_groups: groups,
+            owned_groups_on_disk: groups,
             last_write: None,
         }
     }
@@ -67,12 +67,13 @@ impl RestartDetector {
         }
         self.save_owned_groups(view);
         let state = &view.state;
-        let ended =
-            self.orphaned_groups.extract_if(.., |(name, epoch)| !is_group_epoch_at_most(state, name, *epoch));
+        let ended = self
+            .groups_ownerless_since_restart
+            .extract_if(.., |(name, epoch)| !is_group_epoch_at_most(state, name, *epoch));
         ended
             .filter_map(|(name, epoch)| {
                 let events = state.events.iter().map(|event| &**event);
-                outage_until_next_assignment(events, name, epoch, self.latest_possible_stop_time_ms)
+                outage_until_next_owner(events, name, epoch, self.latest_possible_stop_time_ms)
             })
             .collect()
     }
@@ -80,13 +81,13 @@ impl RestartDetector {
     fn save_owned_groups(&mut self, view: &ClusterView) {
         let owned = view.state.groups.iter().filter(|group| group.owner == Some(view.node.id));
         let owned: OwnedGroups = owned.map(|group| (group.config.name.clone(), group.epoch)).collect();
-        let has_changed = owned != self.saved_groups;
+        let has_changed = owned != self.owned_groups_on_disk;
         let is_due = self.last_write.as_ref().is_none_or(|(at, _)| at.elapsed() >= REFRESH_INTERVAL);
         let is_writing = self.last_write.as_ref().is_some_and(|(_, task)| !task.is_finished());
         if is_writing || !(has_changed || (is_due && !owned.is_empty())) {
             return;
         }
-        self.saved_groups.clone_from(&owned);
+        self.owned_groups_on_disk.clone_from(&owned);
         let path = self.path.clone();
         let task = spawn_blocking(move || {
             if let Err(error) = write_file(&path, &owned, has_changed) {
@@ -120,7 +121,7 @@ fn write_file(path: &Path, groups: &[(String, u64)], has_changed: bool) -> io::R
 
 /// Returns the outage of a VIP group that lost its owner at `at_ms`. The outage ends with the
 /// group's next assignment, which has the epoch `epoch + 1`.
-fn outage_until_next_assignment<'e>(
+fn outage_until_next_owner<'e>(
     mut events: impl Iterator<Item = &'e Event>,
     group: String,
     epoch: u64,
@@ -153,7 +154,7 @@ mod tests {
         let outage = |epoch: u64, assigned_ms: u64| {
             let data = EventData::GroupAssigned { node: "lb2".to_owned(), epoch };
             let event = Event::new(9, assigned_ms, AUTOMATIC_CHANGE_AUTHOR, EventKind::Owner, "web", data);
-            outage_until_next_assignment([&event].into_iter(), "web".to_owned(), 4, 10_000)
+            outage_until_next_owner([&event].into_iter(), "web".to_owned(), 4, 10_000)
                 .map(|outage| (outage.at_ms, outage.until_ms))
         };
         assert_eq!(outage(5, 70_000), Some((10_000, 70_000)));

@@ -69,7 +69,7 @@ pub(super) fn subnets_response(links: &[LinkInfo], routed_fabric: bool) -> Subne
 }
 
 /// Returns the subnet problems that `document` has but the active configuration does not.
-pub(super) async fn new_subnet_problems_in_config(
+pub(super) async fn subnet_problems_introduced_by_config(
     context: &Context,
     state: &State,
     document: &Document,
@@ -113,7 +113,7 @@ fn subnets_contain<'a>(subnets: impl IntoIterator<Item = &'a Subnet>, address: I
 
 /// Splits the balancers' names into two lists according to `has_address`. `Some(true)` selects the
 /// first list, and `Some(false)` selects the second. `None` omits the balancer.
-fn balancers_with_and_without_address(
+fn partition_balancers_by_address_presence(
     balancers: &[Balancer],
     has_address: impl Fn(&Balancer) -> Option<bool>,
 ) -> (Vec<&str>, Vec<&str>) {
@@ -151,7 +151,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         let path = format!("group[{i}] \"{}\"", group.name);
         if group.announce == Announce::Arp {
             for (j, &vip) in group.vips.iter().enumerate() {
-                let (inside, outside) = balancers_with_and_without_address(balancers, |b| {
+                let (inside, outside) = partition_balancers_by_address_presence(balancers, |b| {
                     subnets_contain(&b.service_subnets, vip)
                 });
                 let action = "set announce = \"route\", or put the balancers into one subnet";
@@ -175,7 +175,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         let has_mode = |mode: Mode| document.services.iter().any(|s| s.group == group.name && s.mode == mode);
         if has_mode(Mode::Nat) || has_mode(Mode::Tunnel) {
             for (j, &address) in group.snat.iter().enumerate() {
-                let (inside, outside) = balancers_with_and_without_address(balancers, |b| {
+                let (inside, outside) = partition_balancers_by_address_presence(balancers, |b| {
                     subnets_contain(b.service_subnets.iter().chain(&b.gateway_subnets), address)
                 });
                 if !inside.is_empty() && !outside.is_empty() {
@@ -192,7 +192,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         }
         if has_mode(Mode::NatTransparent) {
             for (j, &vip) in group.inside_vips.iter().enumerate() {
-                let (inside, outside) = balancers_with_and_without_address(balancers, |b| {
+                let (inside, outside) = partition_balancers_by_address_presence(balancers, |b| {
                     subnets_contain(&b.gateway_subnets, vip)
                 });
                 if !inside.is_empty() && !outside.is_empty() {
@@ -213,7 +213,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         }
         for (j, backend) in service.backends.iter().enumerate() {
             for &address in backend.all_addresses() {
-                let (_, outside) = balancers_with_and_without_address(balancers, |b| {
+                let (_, outside) = partition_balancers_by_address_presence(balancers, |b| {
                     subnets_contain(b.service_subnets.iter().chain(&b.gateway_subnets), address)
                 });
                 if !outside.is_empty() {

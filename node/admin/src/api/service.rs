@@ -54,7 +54,7 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The implementation of the admin gRPC service.
 pub struct AdminService {
     context: Context,
-    stop_receiver: watch::Receiver<bool>,
+    shutdown_signal_receiver: watch::Receiver<bool>,
 }
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -62,7 +62,7 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl AdminService {
     /// Creates the service. Its streams end when `stop` becomes true.
     pub fn new(context: Context, stop: watch::Receiver<bool>) -> Self {
-        AdminService { context, stop_receiver: stop }
+        AdminService { context, shutdown_signal_receiver: stop }
     }
 
     fn caller<T>(&self, request: &Request<T>) -> Caller {
@@ -152,8 +152,8 @@ impl Admin for AdminService {
         let state = self.context.replicated_state();
         let caller = self.caller(&request);
         let (revision, mut document) = match request.into_inner().revision {
-            None => (state.revision, state.export_document()),
-            Some(revision) if revision == state.revision => (revision, state.export_document()),
+            None => (state.revision, state.export_active_config()),
+            Some(revision) if revision == state.revision => (revision, state.export_active_config()),
             Some(revision) => {
                 let older = state
                     .revision(revision)
@@ -198,7 +198,9 @@ impl Admin for AdminService {
             )
         })?;
         let mut service = domain::Service::try_from(&service).map_err(|error| {
-            errors::from_convert_error(error.with_parent_field(&format!("service[{}]", service.name)))
+            errors::status_from_conversion_error(
+                error.with_parent_field(&format!("service[{}]", service.name)),
+            )
         })?;
         token_masking::restore_secrets(std::slice::from_mut(&mut service), &self.context.replicated_state())
             .map_err(|problem| errors::invalid_config(vec![problem]))?;
@@ -229,7 +231,7 @@ impl Admin for AdminService {
             )
         })?;
         let backend = domain::Backend::try_from(&backend).map_err(|error| {
-            errors::from_convert_error(
+            errors::status_from_conversion_error(
                 error.with_parent_field(&format!("service[{service}].backend[{}]", backend.name)),
             )
         })?;
@@ -252,7 +254,7 @@ impl Admin for AdminService {
         let who = self.authorize(&request, "BackendSetAdmin")?.name;
         let BackendSetAdminRequest { service, backend, admin, drain_deadline_ms: deadline_ms, address } =
             request.into_inner();
-        let admin = domain::AdminState::from_wire(admin).map_err(errors::from_convert_error)?;
+        let admin = domain::AdminState::from_wire(admin).map_err(errors::status_from_conversion_error)?;
         let change = match address {
             None => Change::BackendAdmin { service, backend, admin, deadline_ms },
             Some(address) => {
@@ -320,7 +322,7 @@ impl Admin for AdminService {
         request: Request<CertificateOrderRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let who = self.authorize(&request, "CertificateOrder")?.name;
-        let outcome = acme_orders::add_order(&self.context, request.into_inner(), &who).await?;
+        let outcome = acme_orders::order_acme_certificate(&self.context, request.into_inner(), &who).await?;
         Ok(Response::new(changes::to_change_response(outcome)))
     }
 
@@ -336,7 +338,9 @@ impl Admin for AdminService {
         request: Request<CertificateAccountSetRequest>,
     ) -> Result<Response<CertificateAccountResponse>, Status> {
         let who = self.authorize(&request, "CertificateAccountSet")?.name;
-        Ok(Response::new(acme_orders::set_account(&self.context, request.into_inner(), &who).await?))
+        Ok(Response::new(
+            acme_orders::create_and_store_acme_account(&self.context, request.into_inner(), &who).await?,
+        ))
     }
 
     async fn admin_certificate_revoke(
@@ -364,8 +368,12 @@ impl Admin for AdminService {
         let before = group_named(&view.state, &group)?;
         let (owner, epoch) = (before.owner, before.epoch);
         let to = switchover_target(&view, before, to.as_deref())?;
-        let outcome =
-            self.context.cluster.switchover(&group, to, &who).await.map_err(errors::from_propose_error)?;
+        let outcome = self
+            .context
+            .cluster
+            .switchover(&group, to, &who)
+            .await
+            .map_err(errors::status_from_raft_proposal_error)?;
         if outcome.changed {
             info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, group, "switchover");
         }
@@ -406,7 +414,7 @@ impl Admin for AdminService {
     ) -> Result<Response<NodeChangeResponse>, Status> {
         let who = self.authorize(&request, "NodeJoin")?.name;
         let NodeJoinRequest { id, name, role, address } = request.into_inner();
-        let role = domain::Role::from_wire(role).map_err(errors::from_convert_error)?;
+        let role = domain::Role::from_wire(role).map_err(errors::status_from_conversion_error)?;
         let address: SocketAddr = address.parse().map_err(|_| {
             errors::invalid_argument(
                 "address",
@@ -487,7 +495,7 @@ impl Admin for AdminService {
         let role =
             match self.context.join_invitations.existing_node_role(NodeId(id)).filter(|_| keep_known_role) {
                 Some(known) => known,
-                None => domain::Role::from_wire(role).map_err(errors::from_convert_error)?,
+                None => domain::Role::from_wire(role).map_err(errors::status_from_conversion_error)?,
             };
         let made = self
             .context
@@ -517,7 +525,8 @@ impl Admin for AdminService {
         let awaited =
             view.state.joining.iter().find(|j| node::matches_name_or_id(&j.node, &name)).map(|j| j.node.id);
         let node = awaited.map_or_else(|| node::find_node(&view, &name), Ok)?;
-        let outcome = self.context.cluster.leave(node, &who).await.map_err(errors::from_propose_error)?;
+        let outcome =
+            self.context.cluster.leave(node, &who).await.map_err(errors::status_from_raft_proposal_error)?;
         info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, node = name, "node leave");
         self.context.wait_until_applied(outcome.index).await;
         Ok(Response::new(NodeChangeResponse {
@@ -542,8 +551,12 @@ impl Admin for AdminService {
                 action,
             ));
         }
-        let outcome =
-            self.context.cluster.drain(node, drained, &who).await.map_err(errors::from_propose_error)?;
+        let outcome = self
+            .context
+            .cluster
+            .drain(node, drained, &who)
+            .await
+            .map_err(errors::status_from_raft_proposal_error)?;
         if outcome.changed {
             info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, node = name, drained, "node drain");
         }
@@ -588,7 +601,7 @@ impl Admin for AdminService {
                     "this node began to shut down before it confirmed the switch to standalone mode; run \
                      `komainu status` to see whether the switch took effect",
                 ),
-                error => errors::from_propose_error(error),
+                error => errors::status_from_raft_proposal_error(error),
             })?;
             warn!(target: AUDIT_LOG_TARGET, who, index = outcome.index, "node force");
             self.context.wait_until_applied(outcome.index).await;
@@ -650,7 +663,9 @@ impl Admin for AdminService {
         request: Request<AlertTestRequest>,
     ) -> Result<Response<AlertTestResponse>, Status> {
         let who = self.authorize(&request, "AlertTest")?.name;
-        Ok(Response::new(alerts::test_receivers(&self.context, request.into_inner(), &who).await?))
+        Ok(Response::new(
+            alerts::send_test_alert_to_receivers(&self.context, request.into_inner(), &who).await?,
+        ))
     }
 
     async fn secrets_export(
@@ -676,7 +691,7 @@ impl Admin for AdminService {
         let request = request.into_inner();
         let EventsRequest { follow, after, .. } = request;
         let (mut past, mut from) = (None, after);
-        if report::report_needs_stored_history(&request) {
+        if report::request_needs_history_on_disk(&request) {
             // Earlier events come from the event history, and later ones from the replicated state.
             from = self.context.replicated_state().index;
             let mut events = report::events_in_period(&self.context, &request).await?;
@@ -686,7 +701,7 @@ impl Admin for AdminService {
             past = Some(report::recent_events(&self.context).await);
         }
         let (events, stream) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-        let (context, stop) = (self.context.clone(), self.stop_receiver.clone());
+        let (context, stop) = (self.context.clone(), self.shutdown_signal_receiver.clone());
         tokio::spawn(async move {
             tokio::select! {
                 () = send_events(&context, &events, past, follow, from) => {}

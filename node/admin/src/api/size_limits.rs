@@ -10,7 +10,7 @@ use komainu_cluster::state::{
     ValidationContext, validate,
 };
 use komainu_proto::admin;
-use komainu_proto::convert::size::{MAX_EXPANDED_CONFIG_BYTES, service_bytes_for_all_vips};
+use komainu_proto::convert::size::{MAX_EXPANDED_CONFIG_BYTES, expanded_service_size_bytes};
 use komainu_proto::domain::Document;
 use prost::Message as _;
 
@@ -70,10 +70,10 @@ pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProb
 /// size is still allowed if the active configuration or a stored revision is at least as large.
 /// This exception keeps every revision restorable.
 fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProblem> {
-    let len = services_and_checks_encoded_len(document);
+    let len = encoded_service_and_check_bytes(document);
     let is_allowed = len <= MAX_EXPANDED_CONFIG_BYTES
-        || len <= services_and_checks_encoded_len(&state.export_document())
-        || state.history.iter().any(|revision| len <= services_and_checks_encoded_len(&revision.document));
+        || len <= encoded_service_and_check_bytes(&state.export_active_config())
+        || state.history.iter().any(|revision| len <= encoded_service_and_check_bytes(&revision.document));
     (!is_allowed).then(|| ConfigProblem {
         path: "service".to_owned(),
         value: format!("{len} bytes"),
@@ -88,11 +88,11 @@ fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProble
 
 /// Returns the total size in bytes of all services and tracked checks. A service counts once for
 /// each of its VIPs. Backends are excluded, because their number has its own limit.
-fn services_and_checks_encoded_len(document: &Document) -> usize {
+fn encoded_service_and_check_bytes(document: &Document) -> usize {
     let services = document.services.iter().map(|s| admin::Service { backends: Vec::new(), ..s.into() });
     let checks = document.groups.iter().flat_map(|group| &group.track);
     let checks = checks.map(|tracked| admin::TrackedCheck::from(tracked).encoded_len());
-    services.map(|service| service_bytes_for_all_vips(&service)).chain(checks).sum()
+    services.map(|service| expanded_service_size_bytes(&service)).chain(checks).sum()
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ struct BackendHistory<'s> {
     traffic_last_hour: Option<Arc<HashMap<String, TrafficTotals>>>,
     /// When an operator last changed each backend's administrative state, keyed by
     /// `service/backend`.
-    admin_changed_at: HashMap<&'s str, u64>,
+    admin_state_changed_at: HashMap<&'s str, u64>,
 }
 
 impl<'s> BackendHistory<'s> {
@@ -57,7 +57,7 @@ impl<'s> BackendHistory<'s> {
         BackendHistory {
             outages_last_day: context.history_store.outages_last_day(),
             traffic_last_hour: context.history_store.traffic_last_hour(),
-            admin_changed_at: changes.map(|event| (event.subject.as_str(), event.wall_ms)).collect(),
+            admin_state_changed_at: changes.map(|event| (event.subject.as_str(), event.wall_ms)).collect(),
         }
     }
 }
@@ -109,7 +109,7 @@ pub async fn build_status(context: &Context, local_only: bool) -> StatusResponse
         groups: view.state.groups.iter().map(|g| group_status(g, &view, &owners)).collect(),
         services: view
             .state
-            .vip_entries_by_service()
+            .per_vip_states_by_service()
             .map(|s| service_status(s, &view, &owners, &latest, &history))
             .collect(),
         drops: named(&counters.drops),
@@ -234,7 +234,7 @@ fn cluster_status(view: &ClusterView) -> ClusterStatus {
 /// Returns the cluster's quorum mode. Before the cluster has formed, returns the mode that it will
 /// have.
 fn quorum_mode(view: &ClusterView) -> QuorumKind {
-    match warnings::not_formed_warning(view) {
+    match warnings::cluster_not_formed_warning(view) {
         Some(_) => {
             QuorumKind::from_voter_count(view.members.len(), view.is_standalone_mode, &view.pair_status)
         }
@@ -319,7 +319,7 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &CountersByNode)
         local_ports: group.config.local_ports.iter().map(ToString::to_string).collect(),
         tracked_checks: tracked_checks(group, view, owners),
         lease_left_ms,
-        standby_lag_flows: standby_lag(group, view, counters),
+        standby_lag_flows: flow_count_missing_on_standby(group, view, counters),
         standby_caught_up: standby_caught_up(group, view, counters),
         active: match group.config.all_active {
             true => view.forwarding_nodes(group).into_iter().map(|node| node_name(view, node)).collect(),
@@ -386,7 +386,11 @@ fn standby_caught_up(
 ///
 /// With several standbys, the smallest lag is used. A standby that has not completed a full
 /// synchronisation counts as lacking all flows.
-fn standby_lag(group: &GroupState, view: &ClusterView, counters: Option<&CountersAnswer>) -> u64 {
+fn flow_count_missing_on_standby(
+    group: &GroupState,
+    view: &ClusterView,
+    counters: Option<&CountersAnswer>,
+) -> u64 {
     let standby = |m: &&MemberView| m.node.role == Role::Balancer && Some(m.node.id) != group.owner;
     let Some(counters) = counters.filter(|_| view.members.iter().any(|m| standby(&m))) else { return 0 };
     let services = view.state.services.iter().chain(&view.state.listeners).filter(|s| s.group == group.id);
@@ -455,7 +459,7 @@ fn service_status(
         scheduler: config.scheduler.to_wire(),
         in_transition: vips.iter().any(|s| s.transition.is_some()),
         counters_known: counters.is_some() && !is_drain_unconfirmed,
-        on_backups: vips.iter().any(|s| s.is_using_backups()),
+        on_backups: vips.iter().any(|s| s.is_using_backup_backends()),
         http: of(service, BackendId(PROXY_PSEUDO_BACKEND_ID))
             .filter(|_| config.mode == Mode::Http)
             .map(|own| http_counters(&own)),
@@ -565,7 +569,7 @@ fn backend_status(
             _ => backend
                 .drain
                 .map(|drain| drain.started_ms)
-                .or_else(|| history.admin_changed_at.get(name.as_str()).copied()),
+                .or_else(|| history.admin_state_changed_at.get(name.as_str()).copied()),
         },
         downs_last_day: downs.count,
         down_ms_last_day: downs.downtime_ms,

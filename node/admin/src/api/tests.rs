@@ -197,7 +197,7 @@ impl TestCluster {
             history_store: HistoryStore::start(&dir).unwrap(),
             daemon_started_at: std::time::Instant::now(),
         };
-        queries.attach_context(context.clone());
+        queries.set_api_context(context.clone());
         let listeners = Listeners::open(&config, &UnavailableListeners::default()).await.unwrap();
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(listeners.serve(context, stopped));

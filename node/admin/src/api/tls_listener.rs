@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use komainu_cluster::connections::{ConnectionLimit, ConnectionSlot};
 use komainu_cluster::own_ports::ListenerConnectionFilter;
 use komainu_cluster::shell::ClusterView;
-use komainu_config::node::RemoteAdmin;
+use komainu_config::node::RemoteAdminListenerConfig;
 use rustls::CertificateError;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -57,7 +57,7 @@ pub type IncomingConnections = ReceiverStream<io::Result<AdminConnection>>;
 /// The bound socket of the remote admin API, with its certificate, key and client CA.
 pub struct TlsListener {
     listener: std::net::TcpListener,
-    remote_admin_config: RemoteAdmin,
+    remote_admin_config: RemoteAdminListenerConfig,
     tls_files: TlsFiles,
 }
 
@@ -67,7 +67,7 @@ impl TlsListener {
     /// # Errors
     /// Returns a message for the operator if a file is unusable, the key does not match the
     /// certificate, or the address is in use.
-    pub fn open(remote: &RemoteAdmin) -> Result<Self, String> {
+    pub fn open(remote: &RemoteAdminListenerConfig) -> Result<Self, String> {
         let files = TlsFiles::read(remote)?;
         files.load(remote, None)?;
         let listen = || {

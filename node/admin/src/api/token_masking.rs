@@ -16,64 +16,68 @@ use komainu_proto::domain::{Document, Group, HealthCheck, Service};
 const HIDDEN_PLACEHOLDER: &str = "(hidden)";
 
 /// A configuration key whose values may contain tokens.
-struct SensitiveKey {
+struct SecretBearingSetting {
     /// The key's path within a service.
     path: &'static str,
-    values_in_service: fn(&mut Service) -> &mut [String],
+    get_values_from_service: fn(&mut Service) -> &mut [String],
     /// Returns how many leading bytes of a value stay visible to users with the `viewer` role.
     unmasked_prefix_len: fn(&str) -> usize,
 }
 
-const SENSITIVE_KEYS: [SensitiveKey; 9] = [
-    SensitiveKey {
+const SENSITIVE_KEYS: [SecretBearingSetting; 9] = [
+    SecretBearingSetting {
         path: "http.request_headers",
-        values_in_service: |s| {
+        get_values_from_service: |s| {
             s.http.as_mut().map(|http| http.request_headers.as_mut_slice()).unwrap_or_default()
         },
         unmasked_prefix_len: header_name_len,
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "http.match_headers",
-        values_in_service: |s| {
+        get_values_from_service: |s| {
             s.http.as_mut().map(|http| http.match_headers.as_mut_slice()).unwrap_or_default()
         },
         unmasked_prefix_len: header_name_len,
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "http.auth_url",
-        values_in_service: |s| s.http.as_mut().map(|http| http.auth_url.as_mut_slice()).unwrap_or_default(),
+        get_values_from_service: |s| {
+            s.http.as_mut().map(|http| http.auth_url.as_mut_slice()).unwrap_or_default()
+        },
         // Show the URL up to the third slash, which covers the scheme, host and port. This part
         // holds no credentials, because validation rejects URLs with a user name.
         unmasked_prefix_len: |url| url.match_indices('/').nth(2).map_or(url.len(), |(at, _)| at + 1),
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "http.haproxy",
-        values_in_service: |s| s.http.as_mut().map(|http| http.haproxy.as_mut_slice()).unwrap_or_default(),
+        get_values_from_service: |s| {
+            s.http.as_mut().map(|http| http.haproxy.as_mut_slice()).unwrap_or_default()
+        },
         unmasked_prefix_len: |_| 0,
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "health.headers",
-        values_in_service: |s| &mut s.health.headers,
+        get_values_from_service: |s| &mut s.health.headers,
         unmasked_prefix_len: header_name_len,
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "health.steps",
-        values_in_service: |s| &mut s.health.steps,
-        unmasked_prefix_len: check_step_visible_prefix_len,
+        get_values_from_service: |s| &mut s.health.steps,
+        unmasked_prefix_len: unmasked_len_of_send_step,
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "health.args",
-        values_in_service: |s| &mut s.health.args,
+        get_values_from_service: |s| &mut s.health.args,
         unmasked_prefix_len: |_| 0,
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "health.body",
-        values_in_service: |s| s.health.body.as_mut_slice(),
+        get_values_from_service: |s| s.health.body.as_mut_slice(),
         unmasked_prefix_len: |_| 0,
     },
-    SensitiveKey {
+    SecretBearingSetting {
         path: "health.path",
-        values_in_service: |s| std::slice::from_mut(&mut s.health.path),
+        get_values_from_service: |s| std::slice::from_mut(&mut s.health.path),
         unmasked_prefix_len: |path| path.find('?').map_or(path.len(), |at| at + 1),
     },
 ];
@@ -85,14 +89,14 @@ fn header_name_len(line: &str) -> usize {
 
 /// Returns how many leading bytes of a send/expect health check step stay visible. A `send` step
 /// shows only its keyword. Any other step is shown in full.
-fn check_step_visible_prefix_len(step: &str) -> usize {
+fn unmasked_len_of_send_step(step: &str) -> usize {
     match step.trim_start().starts_with("send") {
         true => step.find(' ').map_or(0, |at| at + 1),
         false => step.len(),
     }
 }
 
-impl SensitiveKey {
+impl SecretBearingSetting {
     /// Replaces the secret part of each value with a placeholder. If several masked values would
     /// look the same, their placeholders are numbered, as in `(hidden 2)`. Each value can then be
     /// restored even after the user has edited the list.
@@ -131,7 +135,7 @@ pub fn hide_secrets(document: &mut Document) {
 
 fn hide_service_secrets(service: &mut Service) {
     for key in &SENSITIVE_KEYS {
-        let values = (key.values_in_service)(service);
+        let values = (key.get_values_from_service)(service);
         let masked = key.mask_values(values);
         values.clone_from_slice(&masked);
     }
@@ -153,7 +157,7 @@ pub fn restore_secrets(services: &mut [Service], state: &State) -> Result<(), Co
     for (i, service) in services.iter_mut().enumerate() {
         if !SENSITIVE_KEYS
             .iter()
-            .any(|key| (key.values_in_service)(service).iter().any(|v| is_placeholder(v)))
+            .any(|key| (key.get_values_from_service)(service).iter().any(|v| is_placeholder(v)))
         {
             continue;
         }
@@ -169,7 +173,7 @@ pub fn restore_secrets(services: &mut [Service], state: &State) -> Result<(), Co
 ///
 /// # Errors
 /// Returns the first placeholder that stands for no active value.
-pub fn restore_tracked_check_secrets(groups: &mut [Group], state: &State) -> Result<(), ConfigProblem> {
+pub fn unmask_secrets_in_groups(groups: &mut [Group], state: &State) -> Result<(), ConfigProblem> {
     for (i, group) in groups.iter_mut().enumerate() {
         let active_group = state.groups.iter().find(|active| active.config.name == group.name);
         for (j, tracked) in group.track.iter_mut().enumerate() {
@@ -194,10 +198,11 @@ pub fn restore_tracked_check_secrets(groups: &mut [Group], state: &State) -> Res
 /// If a placeholder matches no value, returns the path of its configuration key as the error.
 fn restore_service_secrets(service: &mut Service, mut active: Service) -> Result<(), &'static str> {
     for key in &SENSITIVE_KEYS {
-        let active = &*(key.values_in_service)(&mut active);
+        let active = &*(key.get_values_from_service)(&mut active);
         let masked = key.mask_values(active);
-        for value in
-            (key.values_in_service)(service).iter_mut().filter(|v| is_placeholder(v) && !active.contains(v))
+        for value in (key.get_values_from_service)(service)
+            .iter_mut()
+            .filter(|v| is_placeholder(v) && !active.contains(v))
         {
             let at = masked.iter().position(|placeholder| placeholder == value).ok_or(key.path)?;
             value.clone_from(&active[at]);
@@ -221,7 +226,7 @@ fn unknown_placeholder_problem(path: String) -> ConfigProblem {
 
 /// Returns whether `path` names a sensitive key of a tracked check, such as
 /// `group[0] "web".track[1].headers[0]`.
-fn is_sensitive_tracked_check_key(path: &str) -> bool {
+fn is_secret_group_setting(path: &str) -> bool {
     let name = path.rsplit('.').next().and_then(|key| key.split('[').next());
     path.starts_with("group")
         && path.contains(".track")
@@ -233,7 +238,7 @@ fn is_sensitive_tracked_check_key(path: &str) -> bool {
 /// Hides the old and new values of sensitive keys in a list of differences.
 pub fn hide_secrets_in_diff(lines: &mut [DiffLine]) {
     let is_sensitive = |path: &str| {
-        is_sensitive_tracked_check_key(path) || SENSITIVE_KEYS.iter().any(|key| path.ends_with(key.path))
+        is_secret_group_setting(path) || SENSITIVE_KEYS.iter().any(|key| path.ends_with(key.path))
     };
     for line in lines.iter_mut().filter(|line| is_sensitive(&line.path)) {
         for value in [&mut line.from, &mut line.to].into_iter().flatten() {
@@ -260,7 +265,7 @@ pub fn hide_secrets_in_warnings(warnings: &mut [FieldWarning]) {
 
 fn hide_value(path: &str, value: &mut String) {
     let is_sensitive =
-        is_sensitive_tracked_check_key(path) || SENSITIVE_KEYS.iter().any(|key| path.contains(key.path));
+        is_secret_group_setting(path) || SENSITIVE_KEYS.iter().any(|key| path.contains(key.path));
     if !value.is_empty() && is_sensitive {
         HIDDEN_PLACEHOLDER.clone_into(value);
     }
@@ -289,7 +294,7 @@ fn secret_values<'a>(services: impl IntoIterator<Item = &'a Service>) -> BTreeSe
             Service { http: service.http.clone(), health: service.health.clone(), ..Service::default() };
         for key in &SENSITIVE_KEYS {
             found.extend(
-                (key.values_in_service)(&mut copy)
+                (key.get_values_from_service)(&mut copy)
                     .iter()
                     .filter(|v| (key.unmasked_prefix_len)(v) < v.len())
                     .cloned(),
@@ -358,7 +363,7 @@ mod tests {
         hide_secrets(&mut shown);
         crate::api::password_masking::hide_passwords(&mut shown);
         assert!(!document::to_toml(&shown).contains("secret"));
-        restore_tracked_check_secrets(&mut shown.groups, &state).unwrap();
+        unmask_secrets_in_groups(&mut shown.groups, &state).unwrap();
         crate::api::password_masking::restore_passwords(&mut shown, &state);
         assert_eq!(shown, original);
 

@@ -69,7 +69,7 @@ fn hash_to_phc_string(password: &[u8]) -> Result<String, String> {
 
 /// Validates a password hash from a backup. The hash is rejected if its cost parameters are higher
 /// than Komainu's own. Every login would otherwise pay the higher cost.
-fn import_hash(text: String) -> Result<PasswordHash, String> {
+fn validate_imported_password_hash(text: String) -> Result<PasswordHash, String> {
     let own = Argon2::default();
     let params = Phc::new(&text).ok().filter(|_| text.starts_with("$argon2id$"));
     let params = params.and_then(|phc| Params::try_from(&phc).ok());
@@ -105,10 +105,10 @@ pub async fn add(
     who: &str,
 ) -> Result<UserChangeResponse, Status> {
     let UserAddRequest { name, role, password, password_hash } = request;
-    let role = UserRole::from_wire(role).map_err(errors::from_convert_error)?;
+    let role = UserRole::from_wire(role).map_err(errors::status_from_conversion_error)?;
     let password = match password_hash.is_empty() {
         true => hash_password(password).await?,
-        false => import_hash(password_hash).map_err(Status::invalid_argument)?,
+        false => validate_imported_password_hash(password_hash).map_err(Status::invalid_argument)?,
     };
     propose_user_change(context, Change::UserAdd { name, role, password }, who).await
 }
@@ -123,7 +123,7 @@ pub async fn set_role_or_password(
     who: &str,
 ) -> Result<UserChangeResponse, Status> {
     let UserSetRequest { name, role, password } = request;
-    let role = role.map(UserRole::from_wire).transpose().map_err(errors::from_convert_error)?;
+    let role = role.map(UserRole::from_wire).transpose().map_err(errors::status_from_conversion_error)?;
     let password = match password {
         Some(password) => Some(hash_password(password).await?),
         None => None,
@@ -168,12 +168,12 @@ mod tests {
     #[test]
     fn only_hashes_with_our_own_parameters_are_imported() {
         let own = hash_to_phc_string(b"correct horse").unwrap();
-        let taken = import_hash(own.clone()).unwrap();
+        let taken = validate_imported_password_hash(own.clone()).unwrap();
         assert!(verify_password("correct horse", Some(&taken)));
         let costly = own.replacen("m=19456", "m=4000000", 1);
         assert_ne!(costly, own);
         for wrong in ["", "correct horse", "$argon2id$", &costly, &own.replacen("argon2id", "argon2i", 1)] {
-            assert!(import_hash(wrong.to_owned()).is_err(), "{wrong}");
+            assert!(validate_imported_password_hash(wrong.to_owned()).is_err(), "{wrong}");
         }
     }
 

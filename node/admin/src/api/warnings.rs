@@ -27,7 +27,7 @@ const PEER_QUERY_TIMEOUT: Duration = Duration::from_millis(800);
 /// Returns all warnings that this node detects without querying its peers. `own` holds the warnings
 /// of the local daemon.
 pub fn local_warnings(view: &ClusterView, own: Vec<Warning>) -> Vec<admin::Warning> {
-    let about_cluster = cluster_warnings(view).into_iter().chain(failing_receiver_warnings(view));
+    let about_cluster = cluster_warnings(view).into_iter().chain(alert_delivery_failure_warnings(view));
     let about_node = view.warnings.iter().chain(&own);
     let about_node = about_node.map(|warning| with_reporting_node(&view.node.name, warning.to_wire()));
     about_cluster.map(|warning| warning.to_wire()).chain(about_node).collect()
@@ -103,8 +103,8 @@ pub fn merge_warnings(
     for warning in &mut merged {
         warning.nodes.sort();
         warning.nodes.dedup();
-        maintenance.lower_warning_severity(warning);
-        prefix_reporting_nodes(view, warning);
+        maintenance.downgrade_warning_caused_by_maintenance(warning);
+        prepend_reporting_node_names(view, warning);
     }
     merged.sort_by_key(|warning| Reverse(warning.level()));
     merged
@@ -112,7 +112,7 @@ pub fn merge_warnings(
 
 /// Prefixes a warning with the names of the nodes that reported it, because the text may refer to
 /// "this node".
-fn prefix_reporting_nodes(view: &ClusterView, warning: &mut admin::Warning) {
+fn prepend_reporting_node_names(view: &ClusterView, warning: &mut admin::Warning) {
     let is_local = warning.nodes.iter().all(|node| *node == view.node.name);
     let mut alive = view.members.iter().filter(|member| member.alive && member.raft_id.is_some());
     let is_shared =
@@ -131,13 +131,13 @@ pub fn overall_health(view: &ClusterView, warnings: &[admin::Warning]) -> admin:
 
 /// Returns the warnings about the cluster as a whole. Root causes are listed before their effects.
 pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
-    if let Some(warning) = not_formed_warning(view) {
+    if let Some(warning) = cluster_not_formed_warning(view) {
         return vec![warning];
     }
     let mut warnings: Vec<Warning> = no_leader_warning(view).into_iter().collect();
     warnings.extend(membership_warnings(view));
     warnings.extend(no_standby_warnings(view));
-    warnings.extend(not_ready_warnings(view));
+    warnings.extend(balancer_not_ready_warnings(view));
     let unowned = view.state.groups.iter().filter(|group| effective_owner(group, view, None).is_none());
     warnings.extend(unowned.map(|group| Warning::GroupWithoutOwner { group: group.config.name.clone() }));
     warnings.extend(service_warnings(view));
@@ -159,7 +159,7 @@ pub(super) fn service_warnings(view: &ClusterView) -> Vec<Warning> {
 }
 
 /// Returns a warning if the configured nodes have not formed a cluster yet.
-pub(super) fn not_formed_warning(view: &ClusterView) -> Option<Warning> {
+pub(super) fn cluster_not_formed_warning(view: &ClusterView) -> Option<Warning> {
     let nodes = view.members.len() as u64;
     if !view.state.members.is_empty() || view.leader.is_some() || nodes < 2 {
         return None;
@@ -232,11 +232,11 @@ fn no_standby_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
 
 /// Returns a warning for each balancer that is not ready to own a VIP group. The warning appears
 /// only if another balancer passes the group's readiness checks.
-fn not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
+fn balancer_not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let balancers = view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer);
     balancers.flat_map(move |member| {
         view.state.groups.iter().filter_map(move |group| {
-            let reason = view.readiness_failures_if_peer_better(member.node.id, group.id)?.to_string();
+            let reason = view.failing_signals_if_peer_readier(member.node.id, group.id)?.to_string();
             Some(Warning::NodeNotReady {
                 node: member_name_or_id(member),
                 group: group.config.name.clone(),
@@ -258,7 +258,7 @@ fn no_standby_reason(balancer: &MemberView) -> Option<String> {
 
 /// Returns a warning for each alert receiver whose latest delivery failed. These warnings trigger
 /// no alert, because that alert could not be delivered either.
-fn failing_receiver_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
+fn alert_delivery_failure_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let failing = view.state.receivers().iter().filter(|receiver| !receiver.trouble.is_empty());
     failing.map(|receiver| Warning::AlertReceiverFailing {
         receiver: receiver.name.clone(),

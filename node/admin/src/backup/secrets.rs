@@ -11,7 +11,7 @@ use crate::alerts::receiver_settings::ReceiverSettings;
 
 /// The label that the encryption authenticates, so that the ciphertext cannot be used for another
 /// purpose.
-const ENCRYPTION_PURPOSE: &str = "secrets for a backup";
+const BACKUP_SECRETS_AEAD_LABEL: &str = "secrets for a backup";
 
 /// The replicated data that is not part of the cluster configuration. A new field needs a serde
 /// default, so that older data can still be read.
@@ -141,12 +141,12 @@ impl Secrets {
     pub fn encrypt(&self, secret: &ClusterKey) -> Result<Vec<u8>, KeyError> {
         let json = serde_json::to_vec(self)
             .expect("the secrets serialise to JSON, because all their map keys are strings");
-        secret.encrypt_stored_secret(ENCRYPTION_PURPOSE, &json)
+        secret.encrypt_stored_secret(BACKUP_SECRETS_AEAD_LABEL, &json)
     }
 
     /// Decrypts the data, or returns `None` if it was encrypted with another secret.
     pub fn decrypt(secret: &ClusterKey, sealed: &[u8]) -> Option<Secrets> {
-        serde_json::from_slice(&secret.decrypt_stored_secret(ENCRYPTION_PURPOSE, sealed)?).ok()
+        serde_json::from_slice(&secret.decrypt_stored_secret(BACKUP_SECRETS_AEAD_LABEL, sealed)?).ok()
     }
 }
 

@@ -17,7 +17,7 @@ const MAX_VALUE_CHARS: usize = 200;
 /// The maximum number of groups, services and backends that a change summary names.
 const MAX_ITEMS_IN_CHANGE_SUMMARY: usize = 3;
 /// The maximum number of keys that a change summary names for each group, service or backend.
-const MAX_SUMMARY_KEYS: usize = 4;
+const MAX_KEYS_IN_CHANGE_SUMMARY: usize = 4;
 
 /// One difference between two configurations.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,8 +169,8 @@ fn summarize_object(changes: &[ConfigChange]) -> String {
             ChangeKind::KeyChanged { key, .. } => keys.push(key.as_str()),
         }
     }
-    let omitted = keys.len().saturating_sub(MAX_SUMMARY_KEYS);
-    keys.truncate(MAX_SUMMARY_KEYS);
+    let omitted = keys.len().saturating_sub(MAX_KEYS_IN_CHANGE_SUMMARY);
+    keys.truncate(MAX_KEYS_IN_CHANGE_SUMMARY);
     let more = if omitted > 0 { format!(" and {omitted} more") } else { String::new() };
     format!("changed {name} ({}{more})", keys.join(", "))
 }

@@ -3,7 +3,7 @@ use komainu_proto::domain::{AdminState, CheckType, Document, Role};
 
 use super::*;
 
-const SITE_TOML: &str = r#"[[group]]
+const SAMPLE_CLUSTER_CONFIG_TOML: &str = r#"[[group]]
 name = "web"
 vips = ["192.0.2.100", "2001:db8::100"]
 snat = ["192.0.2.101"]
@@ -60,12 +60,12 @@ fn document_diff_lines(old: &Document, new: &Document) -> Vec<String> {
 
 #[test]
 fn compact_export_reproduces_a_file_without_defaults() {
-    assert_eq!(to_compact_toml(&parse(SITE_TOML)), SITE_TOML);
+    assert_eq!(to_compact_toml(&parse(SAMPLE_CLUSTER_CONFIG_TOML)), SAMPLE_CLUSTER_CONFIG_TOML);
 }
 
 #[test]
 fn compact_export_parses_back_to_the_same_configuration() {
-    let site = parse(SITE_TOML);
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
     let long_list = format!("allow={}", (0..40).map(|n| format!("10.0.{n}.0/24,")).collect::<String>());
     let variants: [(&str, &[&str]); 7] = [
         ("shop", &["scheduler=maglev", "udp_idle_ms=5000", "http.sorry_page=<p>\"a\"\n# 'b' \\</p>\n"]),
@@ -86,7 +86,7 @@ fn compact_export_parses_back_to_the_same_configuration() {
 
 #[test]
 fn administrative_states_are_exported_only_on_request_and_are_not_changes() {
-    let site = parse(SITE_TOML);
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
     let mut drained = site.clone();
     drained.services[0].backends[0].admin = Some(AdminState::Draining);
     assert!(to_compact_toml(&drained).starts_with("# shop/be1 "));
@@ -100,7 +100,7 @@ fn administrative_states_are_exported_only_on_request_and_are_not_changes() {
 
 #[test]
 fn edits_change_only_the_named_keys() {
-    let site = parse(SITE_TOML);
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
     for (argument, expected) in [
         ("health.path=/a=b", r#".health.path: "/healthz" -> "/a=b""#),
         ("health.path", r#".health.path: "/healthz" -> "/""#),
@@ -128,7 +128,7 @@ fn edits_change_only_the_named_keys() {
 
 #[test]
 fn every_listed_key_is_known_to_the_parser() {
-    let site = parse(SITE_TOML);
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
     for key in service_key_names() {
         let mode: &[&str] = if key.starts_with("tcp.") { &["mode=tcp", "http"] } else { &[] };
         let accepts = |value: &&str| {
@@ -142,7 +142,7 @@ fn every_listed_key_is_known_to_the_parser() {
 
 #[test]
 fn errors_name_the_key_and_suggest_a_similar_one() {
-    let site = parse(SITE_TOML);
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
     for (service, arguments, expected) in [
         ("shop", &["helth.path=/"][..], r#"unknown key "helth.path"; did you mean "health.path"?"#),
         ("shop", &["hosts=a"], r#"did you mean "http.hosts"?"#),
@@ -164,7 +164,7 @@ fn errors_name_the_key_and_suggest_a_similar_one() {
 
 #[test]
 fn change_summary_names_services_and_keys_and_has_a_bounded_length() {
-    let site = parse(SITE_TOML);
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
     let mut new =
         edit_service_with_args(&site, "shop", &["health.path=/fail", "http.hosts=a.example.com"]).unwrap();
     new.services[0].backends.pop();
@@ -193,7 +193,7 @@ fn change_summary_names_services_and_keys_and_has_a_bounded_length() {
 #[test]
 fn health_check_and_tls_settings_are_described_on_one_line() {
     let site = edit_service_with_args(
-        &parse(SITE_TOML),
+        &parse(SAMPLE_CLUSTER_CONFIG_TOML),
         "shop",
         &["health.interval_ms=1500", "http.redirect_from=80"],
     )
@@ -208,15 +208,19 @@ fn health_check_and_tls_settings_are_described_on_one_line() {
 
 #[test]
 fn diff_names_the_changed_keys_of_a_tcp_mode_service() {
-    let old =
-        edit_service_with_args(&parse(SITE_TOML), "shop", &["mode=tcp", "http", "tcp.retries=1"]).unwrap();
+    let old = edit_service_with_args(
+        &parse(SAMPLE_CLUSTER_CONFIG_TOML),
+        "shop",
+        &["mode=tcp", "http", "tcp.retries=1"],
+    )
+    .unwrap();
     let new = edit_service_with_args(&old, "shop", &["tcp.retries=2"]).unwrap();
     assert_eq!(document_diff_lines(&old, &new), [r#"~ service "shop".tcp.retries: 1 -> 2"#]);
 }
 
 #[test]
 fn changes_hide_the_password_of_a_health_check() {
-    let site = parse(SITE_TOML);
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
     let first = edit_service_with_args(&site, "shop", &["health.password=first"]).unwrap();
     let second = edit_service_with_args(&site, "shop", &["health.password=second"]).unwrap();
     assert_eq!(

@@ -55,7 +55,7 @@ struct PendingInvitation {
     expires_at: Instant,
     /// The name of the node that first used the join code. A node with a different name cannot use
     /// the code afterwards.
-    first_joining_node_name: Option<String>,
+    node_name_bound_to_code: Option<String>,
 }
 
 /// A newly created join code.
@@ -136,7 +136,7 @@ impl Invitations {
             joining_node_address: address,
             requested_by: who,
             expires_at: until,
-            first_joining_node_name: None,
+            node_name_bound_to_code: None,
         });
         let address = address.map(|address| address.to_string()).unwrap_or_default();
         Ok(CreatedJoinCode {
@@ -205,7 +205,7 @@ impl Invitations {
     fn bind_code_to_node_name(&self, code: &JoinCode, name: &str) -> Result<(), String> {
         let mut all = self.lock_pending_invitations();
         let Some(live) = all.iter_mut().find(|l| l.code == *code) else { return Ok(()) };
-        match live.first_joining_node_name.get_or_insert_with(|| name.to_owned()) {
+        match live.node_name_bound_to_code.get_or_insert_with(|| name.to_owned()) {
             used if used == name => Ok(()),
             other => Err(format!(
                 "this join code was used by {other} already; create a new one on the inviting node: komainu node invite {}",

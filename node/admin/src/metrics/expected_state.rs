@@ -17,8 +17,9 @@ pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamil
     add_family(MetricDefinition::gauge("komainu_member_drained", &["node"], help), drained, into);
 
     let labels = |service: &ServiceState| vec![service.config.name.clone()];
-    let with_key =
-        || state.vip_entries_by_service().filter_map(|vips| Some((vips, vips[0].config.expected_backends?)));
+    let with_key = || {
+        state.per_vip_states_by_service().filter_map(|vips| Some((vips, vips[0].config.expected_backends?)))
+    };
     let expected = with_key().map(|(vips, expected)| (labels(&vips[0]), f64::from(expected)));
     let help = "The number of backends that must be up. Absent without expected_backends.";
     add_family(
@@ -38,7 +39,7 @@ pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamil
     );
 
     let services =
-        state.vip_entries_by_service().map(|vips| &vips[0]).filter(|service| service.is_active_backup());
+        state.per_vip_states_by_service().map(|vips| &vips[0]).filter(|service| service.is_active_backup());
     let active = services.flat_map(|service| {
         let active = service.active_backend().map(|backend| backend.id);
         service.configured_backends().map(move |backend| {

@@ -268,8 +268,8 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         "1 if new flows go to backup backends because no regular backend is available.",
     );
     let with_backups = services.iter().filter(|s| s.configured_backends().any(|b| b.config.backup));
-    let states =
-        with_backups.map(|s| (vec![s.config.name.clone()], bool_to_metric_value(s.is_using_backups())));
+    let states = with_backups
+        .map(|s| (vec![s.config.name.clone()], bool_to_metric_value(s.is_using_backup_backends())));
     add_family(on_backups, merge_by_labels(states, f64::max), into);
     let answered = MetricDefinition::gauge(
         "komainu_service_answered",
@@ -289,7 +289,7 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let living = s
         .cluster_view
         .state
-        .vip_entries_by_service()
+        .per_vip_states_by_service()
         .flat_map(|s| s[0].configured_backends().map(move |b| (&s[0], b)));
     let states = living.flat_map(|(s, b)| {
         AdminState::ALL.iter().map(move |state| {

@@ -93,8 +93,8 @@ pub fn router(source: Arc<dyn MetricsSource>) -> Router {
     Router::new()
         .route("/metrics", get(handle_metrics))
         .route("/healthz", get(|| async { "alive\n" }))
-        .route("/readyz", get(handle_ready))
-        .route("/owner/{group}", get(handle_owner))
+        .route("/readyz", get(handle_readiness_probe))
+        .route("/owner/{group}", get(handle_vip_owner_probe))
         .with_state(source)
 }
 
@@ -112,7 +112,7 @@ async fn handle_metrics(Shared(source): Shared<Arc<dyn MetricsSource>>, headers:
     }
 }
 
-async fn handle_ready(Shared(source): Shared<Arc<dyn MetricsSource>>) -> Response {
+async fn handle_readiness_probe(Shared(source): Shared<Arc<dyn MetricsSource>>) -> Response {
     let reasons = source.not_ready_reasons();
     if reasons.is_empty() {
         return "ready\n".into_response();
@@ -122,7 +122,10 @@ async fn handle_ready(Shared(source): Shared<Arc<dyn MetricsSource>>) -> Respons
 
 /// Handles `/owner/GROUP`. Cloud load balancers probe it and send clients to the node that returns
 /// 200.
-async fn handle_owner(Shared(source): Shared<Arc<dyn MetricsSource>>, Path(group): Path<String>) -> Response {
+async fn handle_vip_owner_probe(
+    Shared(source): Shared<Arc<dyn MetricsSource>>,
+    Path(group): Path<String>,
+) -> Response {
     let view = source.view();
     let Some(known) = view.state.groups.iter().find(|g| g.config.name == group) else {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("unknown group {group:?}\n")).into_response();

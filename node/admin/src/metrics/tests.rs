@@ -101,7 +101,7 @@ fn test_cluster_state() -> State {
     state
 }
 
-fn test_listener_connection_filter() -> ListenerConnectionFilter {
+fn sample_connection_filter() -> ListenerConnectionFilter {
     ListenerConnectionFilter::new(
         tokio::sync::watch::channel(Arc::new(snapshot_with_all_metrics().cluster_view)).1,
     )
@@ -192,7 +192,7 @@ fn snapshot_with_all_metrics() -> MetricsSnapshot {
             }],
             quorum_kind: QuorumKind::Witness,
             is_standalone_mode: false,
-            pair_status: komainu_cluster::core::PairStatus::unpaired("a test"),
+            pair_status: komainu_cluster::core::TwoNodeClusterStatus::unpaired("a test"),
             warnings: vec![],
             heartbeat_stall_stats: StallStats { count: 2, longest_duration: Duration::from_millis(95) },
             snapshot_taken_at: Instant(0),
@@ -233,7 +233,7 @@ fn snapshot_with_all_metrics() -> MetricsSnapshot {
             group,
             name: "dns/53".to_owned(),
             health: Health::Down,
-            is_uncertain: false,
+            is_health_unsettled: false,
             reason: "port unreachable".to_owned(),
         }],
         vip_probe_results: vec![ServiceProbeResult {
@@ -246,7 +246,7 @@ fn snapshot_with_all_metrics() -> MetricsSnapshot {
             let (name, vips) = ("web".to_owned(), vec![[192, 0, 2, 100].into()]);
             let owned = OwnedGroup { group, ownership_epoch: 3, name, vips, snat_addresses: vec![] };
             schedule.set_owned_groups(vec![owned], tokio::time::Instant::now());
-            schedule.address_move_progress().cloned().collect()
+            schedule.vip_move_progress_of_groups().cloned().collect()
         },
         is_eligible_to_own_vips: true,
         uptime: Duration::from_secs(9),
@@ -381,7 +381,7 @@ async fn owner_endpoint_returns_200_only_on_the_owner_with_a_valid_lease() {
         tokio::spawn(serve(
             listener,
             Arc::new(FakeLeaseSource(node, Duration::from_millis(left_ms))),
-            test_listener_connection_filter(),
+            sample_connection_filter(),
         ));
         let page = get_page(address, path).await;
         assert!(page.starts_with(&format!("HTTP/1.1 {answer}")), "{node} {left_ms} {path}: {page}");
@@ -568,7 +568,7 @@ async fn metrics_health_and_readiness_endpoints_respond() {
     let source = Arc::new(FakeMetricsSource(Mutex::new(vec![])));
     let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve(listener, source.clone(), test_listener_connection_filter()));
+    tokio::spawn(serve(listener, source.clone(), sample_connection_filter()));
     let metrics = get_page(address, "/metrics").await;
     assert!(
         metrics.starts_with("HTTP/1.1 200 ")

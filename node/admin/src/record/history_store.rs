@@ -56,7 +56,7 @@ pub struct HistoryStore {
     pub(crate) traffic_accumulator: tokio::sync::Mutex<TrafficAccumulator>,
     /// Allows only one report to be built at a time, because a report over a long period needs a
     /// lot of memory.
-    pub(crate) report_lock: tokio::sync::Mutex<()>,
+    pub(crate) report_generation_lock: tokio::sync::Mutex<()>,
 }
 
 impl HistoryStore {
@@ -78,7 +78,7 @@ impl HistoryStore {
             request_sender: requests,
             recent_history: recent,
             traffic_accumulator: counting,
-            report_lock: reading,
+            report_generation_lock: reading,
         }))
     }
 

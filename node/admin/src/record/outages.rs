@@ -8,7 +8,7 @@ use komainu_proto::domain::Service;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of outages that a node keeps, and that a report lists. The newest are kept.
-pub const MAX_CLIENT_OUTAGES: usize = 1000;
+pub const MAX_RETAINED_OUTAGES: usize = 1000;
 /// The minimum duration of an outage. A normal failover is shorter.
 pub const MIN_OUTAGE_MS: u64 = 1000;
 /// The longest gap between two observations that still count as one outage.
@@ -94,7 +94,7 @@ impl Outage {
 }
 
 /// Combines the observations of all nodes into distinct outages, oldest first.
-pub fn merge_observations(mut observed: Vec<Outage>, events: &[&Event]) -> Vec<Outage> {
+pub fn merge_outages_seen_by_nodes(mut observed: Vec<Outage>, events: &[&Event]) -> Vec<Outage> {
     let of_owners: Vec<&Event> =
         events.iter().copied().filter(|event| event.kind == EventKind::Owner).collect();
     observed.iter_mut().for_each(|outage| outage.set_end_to_takeover_time(&of_owners));
@@ -136,12 +136,12 @@ pub fn insert_ownerless_periods(owners: &mut Vec<Ownership>, outages: &[Outage])
     for outage in outages.iter().filter(|outage| outage.leader_lost_at.is_some()) {
         *owners = std::mem::take(owners)
             .into_iter()
-            .flat_map(|period| split_ownership_at_outage(period, outage))
+            .flat_map(|period| cut_outage_from_ownership_period(period, outage))
             .collect();
     }
 }
 
-fn split_ownership_at_outage(period: Ownership, outage: &Outage) -> Vec<Ownership> {
+fn cut_outage_from_ownership_period(period: Ownership, outage: &Outage) -> Vec<Ownership> {
     const ONGOING_OUTAGE_END_MS: u64 = u64::MAX;
     let end = period.until_unix_ms.unwrap_or(ONGOING_OUTAGE_END_MS);
     let (from, until) =
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn observations_of_several_nodes_become_one_period_without_an_owner() {
-        let outages = merge_observations(
+        let outages = merge_outages_seen_by_nodes(
             vec![ownerless_outage(11, 86), ownerless_outage(10, 85), ownerless_outage(200, 210)],
             &[],
         );
@@ -205,6 +205,6 @@ mod tests {
     fn isolated_owner_reports_no_outage_if_the_majority_took_over() {
         let data = EventData::GroupAssigned { node: "lb2".to_owned(), epoch: 2 };
         let takeover = Event::new(8, 9_800, AUTOMATIC_CHANGE_AUTHOR, EventKind::Owner, "web", data);
-        assert_eq!(merge_observations(vec![ownerless_outage(10, 85)], &[&takeover]), []);
+        assert_eq!(merge_outages_seen_by_nodes(vec![ownerless_outage(10, 85)], &[&takeover]), []);
     }
 }

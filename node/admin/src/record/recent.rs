@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
-use super::outages::{MAX_CLIENT_OUTAGES, Outage};
+use super::outages::{MAX_RETAINED_OUTAGES, Outage};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -51,7 +51,7 @@ impl RecentHistory {
                     Some(known) => known.until_ms = known.until_ms.max(outage.until_ms),
                     None => self.client_outages.push_back(outage.clone()),
                 }
-                if self.client_outages.len() > MAX_CLIENT_OUTAGES {
+                if self.client_outages.len() > MAX_RETAINED_OUTAGES {
                     self.client_outages.pop_front();
                 }
             }

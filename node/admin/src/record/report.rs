@@ -12,11 +12,11 @@ use komainu_proto::diagnostics::legacy::PROXY_SUBJECT_PREFIX;
 use komainu_proto::domain::{Document, Health};
 
 use super::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
-use super::outages::{self, MAX_CLIENT_OUTAGES, Outage};
+use super::outages::{self, MAX_RETAINED_OUTAGES, Outage};
 
 /// The maximum number of backends whose outages one report lists.
 const MAX_BACKENDS_WITH_OUTAGES: usize = 1000;
-const MAX_OPERATOR_CHANGES: usize = 200;
+const MAX_LISTED_OPERATOR_CHANGES: usize = 200;
 /// The maximum number of outages that are listed individually for one backend.
 const MAX_LISTED_OUTAGES: usize = 20;
 /// The maximum number of events that a report considers. The newest are kept. The limit covers
@@ -43,7 +43,7 @@ pub struct ReportBuilder {
     undersampled_time_slots: BTreeMap<u64, TimeSlot>,
     /// Partial five-minute traffic records. They all come from the node history that is currently
     /// being read. A daemon restart splits a record into parts, and the parts are merged here.
-    current_node_partial_time_slots: BTreeMap<u64, TimeSlot>,
+    time_slot_fragments_to_merge: BTreeMap<u64, TimeSlot>,
     unreachable_ms_by_node: BTreeMap<String, u64>,
     no_backend_drops: u64,
     traffic_by_service: BTreeMap<String, TrafficTotals>,
@@ -81,9 +81,9 @@ impl ReportBuilder {
                 HistoryLine::Slot(slot) if slot.sampled_ms * 10 >= TIME_SLOT_DURATION_MS * 9 => {
                     self.add_time_slot(slot)
                 }
-                HistoryLine::Slot(slot) => match self.current_node_partial_time_slots.get_mut(&slot.at_ms) {
+                HistoryLine::Slot(slot) => match self.time_slot_fragments_to_merge.get_mut(&slot.at_ms) {
                     Some(known) => known.merge(slot),
-                    None => _ = self.current_node_partial_time_slots.insert(slot.at_ms, slot),
+                    None => _ = self.time_slot_fragments_to_merge.insert(slot.at_ms, slot),
                 },
             }
         }
@@ -94,7 +94,7 @@ impl ReportBuilder {
     /// Adds the incomplete time slots of one node's history to the totals. Call this after adding
     /// that node's last history line.
     pub fn flush_partial_time_slots(&mut self) {
-        for slot in std::mem::take(&mut self.current_node_partial_time_slots).into_values() {
+        for slot in std::mem::take(&mut self.time_slot_fragments_to_merge).into_values() {
             self.add_time_slot(slot);
         }
     }
@@ -172,12 +172,13 @@ impl ReportBuilder {
     /// Returns the outages in the period that affected the requested service.
     fn client_outages(&mut self, state: &State) -> Vec<Outage> {
         let events: Vec<&Event> = self.events.iter().chain(state.events.iter().map(|e| &**e)).collect();
-        let mut all = outages::merge_observations(std::mem::take(&mut self.observed_outages), &events);
+        let mut all =
+            outages::merge_outages_seen_by_nodes(std::mem::take(&mut self.observed_outages), &events);
         all.retain(|outage| outage.at_ms < self.period_end_ms && outage.until_ms > self.period_start_ms);
         if let Some(service) = self.service_filter.as_ref().and_then(|name| state.service_named(name)) {
             all.retain(|outage| outage.affects_service(&service.config));
         }
-        all.split_off(all.len().saturating_sub(MAX_CLIENT_OUTAGES))
+        all.split_off(all.len().saturating_sub(MAX_RETAINED_OUTAGES))
     }
 
     /// Builds the report. `state` is the current cluster state.
@@ -221,7 +222,8 @@ impl ReportBuilder {
         });
         let in_time = |event: &&Event| (since_ms..until_ms).contains(&event.wall_ms);
         let changes = self.events.iter().filter(in_time).filter(|event| self.is_operator_change(event));
-        let mut changes: Vec<_> = changes.rev().take(MAX_OPERATOR_CHANGES).map(line::event_to_wire).collect();
+        let mut changes: Vec<_> =
+            changes.rev().take(MAX_LISTED_OPERATOR_CHANGES).map(line::event_to_wire).collect();
         changes.reverse();
         ReportResponse {
             since_unix_ms: since_ms,

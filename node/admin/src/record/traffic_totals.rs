@@ -16,7 +16,7 @@ const MAX_VIP_PROBE_BYTES: u64 = 400;
 /// The maximum number of VIP probes that are carried over to the next traffic sample. The
 /// balancers' own probe connections are subtracted from the traffic totals. If the VIP's owner has
 /// not counted a probe yet, that probe is subtracted from the next sample instead.
-const MAX_PENDING_PROBE_SUBTRACTIONS: u64 = 3;
+const MAX_CARRIED_OVER_VIP_PROBES: u64 = 3;
 
 /// The counters of one backend: new connections, bytes and 5xx responses.
 type TrafficCounts = [u64; 3];
@@ -111,7 +111,7 @@ impl TrafficAccumulator {
             }
             // Probes that the VIP's owner has not counted yet are subtracted from the next traffic
             // sample. Limit their number, because some probes never reach the owner.
-            *probes = (*probes).min(MAX_PENDING_PROBE_SUBTRACTIONS);
+            *probes = (*probes).min(MAX_CARRIED_OVER_VIP_PROBES);
             *probes > 0
         });
     }

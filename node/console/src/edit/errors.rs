@@ -7,7 +7,7 @@ use super::field::ConfigItemKind;
 use crate::page::encode_query;
 
 /// The code of the warning for a service's host name that no certificate covers.
-const HOST_WITHOUT_CERTIFICATE: &str = "host_without_certificate";
+const UNCOVERED_HOST_WARNING_CODE: &str = "host_without_certificate";
 
 /// An error that a form shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl ConfigItemLocation {
         code: &str,
         document: &Document,
     ) -> FieldError {
-        if code != HOST_WITHOUT_CERTIFICATE {
+        if code != UNCOVERED_HOST_WARNING_CODE {
             return self.to_field_error(problem, document);
         }
         let without_commands = Problem { action: String::new(), ..problem.clone() };

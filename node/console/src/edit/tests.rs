@@ -322,7 +322,7 @@ fn backend_without_a_name_is_named_after_its_address() {
 
 #[test]
 fn concurrent_changes_to_the_backend_list_are_merged_by_name() {
-    const BASE_BACKEND_LIST: &str = "a x:1\nb x:2";
+    const BACKEND_LIST_BEFORE_EDIT: &str = "a x:1\nb x:2";
     for (current, submitted, merged, has_conflict) in [
         ("a x:1", "a x:1\r\nb x:2\r\nc x:3", "a x:1\nc x:3", false),
         ("a x:1\nb x:2\nc x:3", "b x:2", "b x:2\nc x:3", false),
@@ -333,7 +333,7 @@ fn concurrent_changes_to_the_backend_list_are_merged_by_name() {
     ] {
         let expected = (merged.to_owned(), has_conflict);
         assert_eq!(
-            value::merge_backends(BASE_BACKEND_LIST, current, submitted),
+            value::merge_backends(BACKEND_LIST_BEFORE_EDIT, current, submitted),
             expected,
             "{current:?}, {submitted:?}"
         );

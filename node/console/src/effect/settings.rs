@@ -175,7 +175,7 @@ impl ActionEffect {
     }
 
     /// Returns the effect of removing an alert receiver.
-    pub(super) fn for_receiver_removal(state: &State, name: &str) -> Result<ActionEffect, ErrorPage> {
+    pub(super) fn for_alert_receiver_removal(state: &State, name: &str) -> Result<ActionEffect, ErrorPage> {
         let all = state.receivers();
         let receiver = all.iter().find(|r| r.name == name);
         let receiver = receiver

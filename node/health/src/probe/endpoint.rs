@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
 use std::time::Duration;
 
-use komainu_packet::lane::{CHECK_MARK, TunnelTarget, TunnelledChecks};
+use komainu_packet::lane::{CHECK_MARK, TunnelTarget, TunnelledHealthCheckRegistry};
 use komainu_packet::plan::Protocol;
 use socket2::{Domain, Protocol as SocketProtocol, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
@@ -19,7 +19,7 @@ pub(super) struct CheckEndpoint<'a> {
     pub(super) proxy_protocol: bool,
     /// The backend's tunnel endpoint and the data path's table of tunnelled health checks. This
     /// field is set only in mode `tunnel`.
-    pub(super) tunnel: Option<(TunnelTarget, &'a TunnelledChecks)>,
+    pub(super) tunnel: Option<(TunnelTarget, &'a TunnelledHealthCheckRegistry)>,
     /// The timeout of the check.
     pub(super) timeout: Duration,
 }
@@ -35,7 +35,7 @@ impl CheckEndpoint<'_> {
     /// Opens a TCP connection.
     pub(super) async fn connect(&self) -> io::Result<TcpStream> {
         let Some((server, checks)) = self.tunnel else { return TcpStream::connect(self.address).await };
-        let socket = self.tunnel_socket(server, checks, Protocol::Tcp)?;
+        let socket = self.open_tunnelled_socket(server, checks, Protocol::Tcp)?;
         TcpSocket::from_std_stream(socket.into()).connect(self.address).await
     }
 
@@ -44,7 +44,7 @@ impl CheckEndpoint<'_> {
     pub(super) async fn open_udp_socket(&self) -> io::Result<UdpSocket> {
         let socket = match self.tunnel {
             Some((server, checks)) => {
-                UdpSocket::from_std(self.tunnel_socket(server, checks, Protocol::Udp)?.into())?
+                UdpSocket::from_std(self.open_tunnelled_socket(server, checks, Protocol::Udp)?.into())?
             }
             None => UdpSocket::bind((unspecified_address(self.address.ip()), 0)).await?,
         };
@@ -53,10 +53,10 @@ impl CheckEndpoint<'_> {
     }
 
     /// Creates a socket whose packets go through the tunnel.
-    fn tunnel_socket(
+    fn open_tunnelled_socket(
         &self,
         to: TunnelTarget,
-        checks: &TunnelledChecks,
+        checks: &TunnelledHealthCheckRegistry,
         protocol: Protocol,
     ) -> io::Result<Socket> {
         let (kind, number) = match protocol {

@@ -15,7 +15,7 @@ use super::body::{BodyExpectation, Framing, MAX_BODY_BYTES, PatternCache};
 use super::endpoint::CheckEndpoint;
 use super::outcome::{ElapsedTime, describe_io_error};
 use super::request::encode;
-use super::response::{ParsedHead, parse_head, should_reparse_response_headers};
+use super::response::{HeaderParseOutcome, parse_head, should_reparse_response_headers};
 use super::tcp::connect;
 use super::tls::TlsClientConfigs;
 
@@ -85,21 +85,23 @@ async fn send_and_check_response(
             continue;
         }
         match parse_head(&response, ended) {
-            ParsedHead::Complete { status_code: code, body_offset: body } => {
+            HeaderParseOutcome::Complete { status_code: code, body_offset: body } => {
                 let status = check_status(code, expected_status);
                 let (Ok(status), Some(expected)) = (&status, &expected_body) else { break status };
                 break read_body(&mut stream, response, body, ended, expected).await.map(|()| status.clone());
             }
-            ParsedHead::NotHttp(begins) if !begins.is_empty() => {
+            HeaderParseOutcome::NotHttp(begins) if !begins.is_empty() => {
                 return Err(format!("the response is not HTTP: it starts with \"{begins}\""));
             }
-            ParsedHead::NotHttp(_) | ParsedHead::Incomplete if ended => {
+            HeaderParseOutcome::NotHttp(_) | HeaderParseOutcome::Incomplete if ended => {
                 return Err("connection closed without a response".to_owned());
             }
-            ParsedHead::NotHttp(_) | ParsedHead::Incomplete if response.len() > MAX_HEADER_BYTES => {
+            HeaderParseOutcome::NotHttp(_) | HeaderParseOutcome::Incomplete
+                if response.len() > MAX_HEADER_BYTES =>
+            {
                 return Err(format!("the response headers exceed {MAX_HEADER_BYTES} bytes"));
             }
-            ParsedHead::NotHttp(_) | ParsedHead::Incomplete => {}
+            HeaderParseOutcome::NotHttp(_) | HeaderParseOutcome::Incomplete => {}
         }
     };
     let result = result.map(|status| format!("{status} in {}", ElapsedTime::since(started)));

@@ -1,6 +1,6 @@
 //! The `ldap` check: a simple bind followed by an unbind (RFC 4511 §4.2 and §4.3).
 
-use super::session::{CheckSession, credentials, quote_response};
+use super::session::{CheckSession, credentials, format_redacted_response_excerpt};
 
 const INTEGER: u8 = 0x02;
 const OCTET_STRING: u8 = 0x04;
@@ -46,7 +46,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
         (_, code, text) => Err(format!(
             "LDAP bind failed with result {code}{}: {}",
             explain_result_code(code),
-            quote_response(check, text)
+            format_redacted_response_excerpt(check, text)
         )),
     }
 }

@@ -80,7 +80,7 @@ fn mysql_responses(results: &[&[(&str, &str)]]) -> Vec<u8> {
     packets.iter().flat_map(|packet| [&(packet.len() as u32).to_le_bytes(), &packet[..]].concat()).collect()
 }
 
-fn postgresql_authentication(code: u8, data: &[u8]) -> Vec<u8> {
+fn postgresql_authentication_message(code: u8, data: &[u8]) -> Vec<u8> {
     [&[b'R', 0, 0, 0, 8 + data.len() as u8, 0, 0, 0, code], data].concat()
 }
 
@@ -151,7 +151,7 @@ async fn udp_steps_skip_other_datagrams_up_to_a_limit() {
 
 #[tokio::test]
 async fn endless_responses_are_cut_off() {
-    let logged_in = postgresql_authentication(0, b"");
+    let logged_in = postgresql_authentication_message(0, b"");
     let cases: [(HealthCheck, Vec<u8>, &[u8]); 6] = [
         (health_check_with_steps(CheckType::Tcp, &["expect-regex never"]), Vec::new(), b"x"),
         (health_check_of_type(CheckType::Redis), b"+".to_vec(), b"x"),
@@ -188,8 +188,8 @@ async fn silent_servers_and_other_protocols_fail() {
 #[tokio::test]
 async fn corrupted_responses_cause_no_panic() {
     let postgresql = [
-        &postgresql_authentication(5, b"salt")[..],
-        &postgresql_authentication(0, b""),
+        &postgresql_authentication_message(5, b"salt")[..],
+        &postgresql_authentication_message(0, b""),
         b"Z\0\0\0\x05ID\0\0\0\x0b\0\x01\0\0\0\x01fZ\0\0\0\x05I",
     ];
     let valid = [
@@ -265,13 +265,13 @@ async fn postgresql_check_limits_scram_iterations_and_verifies_the_server() {
         let (result, _server) = run_against_server(&check, async move |mut stream: TcpStream| {
             let mut request = [0; 1024];
             assert!(stream.read(&mut request).await.unwrap() > 0);
-            stream.write_all(&postgresql_authentication(10, b"SCRAM-SHA-256\0\0")).await.unwrap();
+            stream.write_all(&postgresql_authentication_message(10, b"SCRAM-SHA-256\0\0")).await.unwrap();
             let len = stream.read(&mut request).await.unwrap();
             let first = String::from_utf8_lossy(&request[..len]).into_owned();
             let challenge = format!("r={}x,s=c2FsdA==,i={iterations}", first.split_once(",r=").unwrap().1);
             let rest = [
-                postgresql_authentication(11, challenge.as_bytes()),
-                postgresql_authentication(12, b"v=AAAA"),
+                postgresql_authentication_message(11, challenge.as_bytes()),
+                postgresql_authentication_message(12, b"v=AAAA"),
             ];
             stream.write_all(&rest.concat()).await.unwrap();
             stream

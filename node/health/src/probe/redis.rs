@@ -4,7 +4,7 @@
 //! A server that is loading its data responds to `PING` with an error, so it fails the check.
 
 use super::role::verify_replication_role;
-use super::session::{CheckSession, credentials, quote_response};
+use super::session::{CheckSession, credentials, format_redacted_response_excerpt};
 
 pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, String> {
     let check = session.check_settings;
@@ -18,7 +18,10 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
     };
     let pong = run_command(session, &["PING"]).await?;
     if pong != b"PONG" {
-        return Err(format!("PING returned \"{}\", expected PONG", quote_response(check, &pong)));
+        return Err(format!(
+            "PING returned \"{}\", expected PONG",
+            format_redacted_response_excerpt(check, &pong)
+        ));
     }
     if check.role.is_none() {
         return Ok("PONG".to_owned());
@@ -65,7 +68,9 @@ async fn run_command(session: &mut CheckSession<'_>, words: &[&str]) -> Result<V
         b'-' if text.starts_with(b"NOAUTH") => {
             Err("the server requires a password: set password in the health check".to_owned())
         }
-        b'-' => Err(format!("{name} failed: {}", quote_response(session.check_settings, text))),
+        b'-' => {
+            Err(format!("{name} failed: {}", format_redacted_response_excerpt(session.check_settings, text)))
+        }
         _ => {
             let len = str::from_utf8(text).ok().and_then(|digits| digits.parse().ok());
             let value = session.read_bytes(len.ok_or(format!("invalid reply to {name}"))?).await?;

@@ -19,7 +19,7 @@ const MAX_RESPONSE_EXCERPT_BYTES: usize = 24;
 
 /// The result of parsing the bytes received so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ParsedHead {
+pub(super) enum HeaderParseOutcome {
     /// More data is needed.
     Incomplete,
     /// The headers of the final response are complete.
@@ -34,13 +34,13 @@ pub(super) enum ParsedHead {
 }
 
 /// Parses the status line and headers. `ended` tells whether the connection has closed.
-pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
+pub(super) fn parse_head(response: &[u8], ended: bool) -> HeaderParseOutcome {
     let mut at = 0;
     loop {
         at += response[at..].iter().take_while(|b| b.is_ascii_whitespace()).count();
         let rest = &response[at..];
         if rest.first() == Some(&b'<') {
-            return ParsedHead::Complete { status_code: 200, body_offset: at };
+            return HeaderParseOutcome::Complete { status_code: 200, body_offset: at };
         }
         let Some(junk) =
             (0..=MAX_BYTES_BEFORE_STATUS_LINE.min(rest.len())).find(|&n| starts_with_http(&rest[n..]))
@@ -49,32 +49,32 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
             // stray leading bytes, "HTTP", and one more character.
             let undecided = !ended && rest.len() < MAX_BYTES_BEFORE_STATUS_LINE + 5;
             return if undecided {
-                ParsedHead::Incomplete
+                HeaderParseOutcome::Incomplete
             } else {
-                ParsedHead::NotHttp(escaped_response_excerpt(rest))
+                HeaderParseOutcome::NotHttp(escaped_response_excerpt(rest))
             };
         };
         let rest = &rest[junk..];
         let line = match rest.iter().position(|b| *b == b'\n') {
             Some(end) => &rest[..end],
             None if ended || rest.len() > MAX_STATUS_LINE_LEN => rest,
-            None => return ParsedHead::Incomplete,
+            None => return HeaderParseOutcome::Incomplete,
         };
         let Some(code) = parse_status_code(line) else {
-            return ParsedHead::NotHttp(escaped_response_excerpt(rest));
+            return HeaderParseOutcome::NotHttp(escaped_response_excerpt(rest));
         };
-        let body = match end_of_head(&rest[line.len()..]) {
+        let body = match find_end_of_headers(&rest[line.len()..]) {
             Some(end) => at + junk + line.len() + end,
             None if ended => response.len(),
-            None => return ParsedHead::Incomplete,
+            None => return HeaderParseOutcome::Incomplete,
         };
         // Status 101 is final, because the connection switches to another protocol.
         let interim = (100..200).contains(&code) && code != 101;
         if !interim {
-            return ParsedHead::Complete { status_code: code, body_offset: body };
+            return HeaderParseOutcome::Complete { status_code: code, body_offset: body };
         }
         if ended && body == response.len() {
-            return ParsedHead::Incomplete;
+            return HeaderParseOutcome::Incomplete;
         }
         at = body;
     }
@@ -85,7 +85,8 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
 /// every small read would take seconds.
 pub(super) fn should_reparse_response_headers(response: &[u8], before: usize) -> bool {
     // The empty line that ends the headers may have started in the previous read.
-    response.len() <= 2 * MAX_STATUS_LINE_LEN || end_of_head(&response[before.saturating_sub(3)..]).is_some()
+    response.len() <= 2 * MAX_STATUS_LINE_LEN
+        || find_end_of_headers(&response[before.saturating_sub(3)..]).is_some()
 }
 
 fn starts_with_http(bytes: &[u8]) -> bool {
@@ -107,7 +108,7 @@ fn parse_status_code(line: &[u8]) -> Option<u16> {
 }
 
 /// Returns the offset just after the first empty line.
-fn end_of_head(rest: &[u8]) -> Option<usize> {
+fn find_end_of_headers(rest: &[u8]) -> Option<usize> {
     let mut ends = rest.iter().enumerate().filter(|(_, b)| **b == b'\n').map(|(at, _)| at);
     ends.find_map(|at| match &rest[at + 1..] {
         [b'\n', ..] => Some(at + 2),
@@ -134,8 +135,8 @@ mod tests {
 
     fn parsed_status_code(response: &[u8]) -> Option<u16> {
         match parse_head(response, true) {
-            ParsedHead::Complete { status_code: code, .. } => Some(code),
-            ParsedHead::Incomplete | ParsedHead::NotHttp(_) => None,
+            HeaderParseOutcome::Complete { status_code: code, .. } => Some(code),
+            HeaderParseOutcome::Incomplete | HeaderParseOutcome::NotHttp(_) => None,
         }
     }
 
@@ -178,18 +179,18 @@ mod tests {
             (b"HTTP/1.1 099 OK\r\n\r\n", "HTTP/1.1 099 OK"),
             (b"hello", "hello"),
         ] {
-            assert_eq!(parse_head(response, true), ParsedHead::NotHttp(begins.to_owned()));
+            assert_eq!(parse_head(response, true), HeaderParseOutcome::NotHttp(begins.to_owned()));
         }
         for nothing in [&b""[..], b"\r\n"] {
-            assert_eq!(parse_head(nothing, true), ParsedHead::NotHttp(String::new()));
+            assert_eq!(parse_head(nothing, true), HeaderParseOutcome::NotHttp(String::new()));
         }
-        assert_eq!(parse_head(b"HTTP/1.1 100 Continue\r\n\r\n", true), ParsedHead::Incomplete);
+        assert_eq!(parse_head(b"HTTP/1.1 100 Continue\r\n\r\n", true), HeaderParseOutcome::Incomplete);
     }
 
     #[test]
     fn body_starts_after_the_empty_line() {
         let response = b"HTTP/1.1 100 Continue\n\nHTTP/1.1 200 OK\r\na: b\r\n\r\nbody";
-        let ParsedHead::Complete { body_offset: body, .. } = parse_head(response, false) else {
+        let HeaderParseOutcome::Complete { body_offset: body, .. } = parse_head(response, false) else {
             panic!("expected a status")
         };
         assert_eq!(&response[body..], b"body");
@@ -203,7 +204,10 @@ mod tests {
             .collect();
         let end = long.len() - 4;
         assert_eq!(reparse_offsets, [end, end + 1]);
-        assert!(matches!(parse_head(&long[..end], false), ParsedHead::Complete { status_code: 200, .. }));
+        assert!(matches!(
+            parse_head(&long[..end], false),
+            HeaderParseOutcome::Complete { status_code: 200, .. }
+        ));
     }
 
     proptest! {
@@ -219,17 +223,17 @@ mod tests {
             ]),
         ) {
             let whole = [&before[..], response].concat();
-            let mut so_far = ParsedHead::Incomplete;
+            let mut so_far = HeaderParseOutcome::Incomplete;
             for end in 0..=whole.len() {
                 so_far = parse_head(&whole[..end], false);
-                if so_far != ParsedHead::Incomplete {
+                if so_far != HeaderParseOutcome::Incomplete {
                     break;
                 }
             }
             let all = parse_head(&whole, true);
             match (&so_far, &all) {
-                (ParsedHead::Complete { status_code: a, .. }, ParsedHead::Complete { status_code: b, .. }) => prop_assert_eq!(a, b),
-                (ParsedHead::NotHttp(_), ParsedHead::NotHttp(_)) | (ParsedHead::Incomplete, _) => {}
+                (HeaderParseOutcome::Complete { status_code: a, .. }, HeaderParseOutcome::Complete { status_code: b, .. }) => prop_assert_eq!(a, b),
+                (HeaderParseOutcome::NotHttp(_), HeaderParseOutcome::NotHttp(_)) | (HeaderParseOutcome::Incomplete, _) => {}
                 other => prop_assert!(false, "{other:?}"),
             }
         }

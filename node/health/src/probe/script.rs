@@ -29,7 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::outcome::ElapsedTime;
-use super::session::{credentials, quote_response};
+use super::session::{credentials, format_redacted_response_excerpt};
 
 /// The maximum number of scripts that run at once.
 const MAX_RUNNING_SCRIPTS: usize = 128;
@@ -102,7 +102,7 @@ impl ScriptRunner {
         let output_suffix = if last_line.is_empty() {
             String::new()
         } else {
-            format!(": {}", quote_response(check, last_line))
+            format!(": {}", format_redacted_response_excerpt(check, last_line))
         };
         match ended {
             Ok(Ok(status)) if status.success() => {

@@ -143,7 +143,7 @@ impl<'a> CheckSession<'a> {
     pub(super) fn wrong_protocol_reason(&self, protocol: &str) -> String {
         format!(
             "the response is not {protocol}: it starts with \"{}\"",
-            quote_response(self.check_settings, &self.receive_buffer)
+            format_redacted_response_excerpt(self.check_settings, &self.receive_buffer)
         )
     }
 
@@ -195,7 +195,10 @@ pub(super) fn describe_interrupted_wait(
 ) -> String {
     match received {
         [] => format!("{event} while waiting for {awaited}"),
-        _ => format!("{event} while waiting for {awaited}; received \"{}\"", quote_response(check, received)),
+        _ => format!(
+            "{event} while waiting for {awaited}; received \"{}\"",
+            format_redacted_response_excerpt(check, received)
+        ),
     }
 }
 
@@ -207,7 +210,7 @@ pub(super) fn credentials(check: &HealthCheck) -> (&str, &str) {
 
 /// Formats the start of a backend's response for display in a check result. Non-printable bytes are
 /// escaped. The password is hidden, because some servers repeat a request that they reject.
-pub(super) fn quote_response(check: &HealthCheck, text: &[u8]) -> String {
+pub(super) fn format_redacted_response_excerpt(check: &HealthCheck, text: &[u8]) -> String {
     let password = credentials(check).1.as_bytes();
     let (mut quoted, mut rest) = (String::new(), text);
     while quoted.len() < MAX_RESPONSE_EXCERPT_CHARS

@@ -381,9 +381,9 @@ const EXPIRED_V1_KEY: &[u8] = include_bytes!("testdata/old.key");
 
 /// Presents a certificate without parsing it, unlike `with_single_cert`.
 #[derive(Debug)]
-struct UnparsedCertificate(Arc<rustls::sign::CertifiedKey>);
+struct FixedCertificateResolver(Arc<rustls::sign::CertifiedKey>);
 
-impl rustls::server::ResolvesServerCert for UnparsedCertificate {
+impl rustls::server::ResolvesServerCert for FixedCertificateResolver {
     fn resolve(&self, _: rustls::server::ClientHello<'_>) -> Option<Arc<rustls::sign::CertifiedKey>> {
         Some(self.0.clone())
     }
@@ -403,7 +403,7 @@ async fn tls_server(
         .with_protocol_versions(versions)
         .unwrap()
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(UnparsedCertificate(Arc::new(rustls::sign::CertifiedKey::new(
+        .with_cert_resolver(Arc::new(FixedCertificateResolver(Arc::new(rustls::sign::CertifiedKey::new(
             chain, key,
         )))));
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));

@@ -208,7 +208,7 @@ async fn checks_spread_over_the_interval() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_checks_stay_within_the_limit() {
     let fixture = Fixture::new();
-    *lock(&fixture.probe.check_duration) = CHECK_IDLE_THRESHOLD / 2;
+    *lock(&fixture.probe.check_duration) = WAIT_BEFORE_RELEASING_CHECK_PERMIT / 2;
     let often = |id| {
         let mut target = check_target(id);
         (target.check_settings.interval_ms, target.check_settings.timeout_ms) = (50, 50);

@@ -161,7 +161,7 @@ pub async fn load_account(
 /// may be shown in a terminal.
 pub fn describe_error(error: &instant_acme::Error) -> String {
     let text = match error {
-        instant_acme::Error::Api(problem) => describe_problem(problem),
+        instant_acme::Error::Api(problem) => describe_acme_problem(problem),
         instant_acme::Error::Timeout(_) => {
             "the CA did not finish processing the ACME order within a minute".to_owned()
         }
@@ -174,7 +174,7 @@ pub fn describe_error(error: &instant_acme::Error) -> String {
 }
 
 /// Describes a problem document from the CA, including the problem for each host.
-pub fn describe_problem(problem: &instant_acme::Problem) -> String {
+pub fn describe_acme_problem(problem: &instant_acme::Problem) -> String {
     let kind = problem.r#type.as_deref().map_or("", |kind| kind.rsplit(':').next().unwrap_or(kind));
     let mut text = problem.detail.clone().unwrap_or_else(|| "the CA gave no reason".to_owned());
     for one in &problem.subproblems {

@@ -25,7 +25,7 @@ use komainu_cluster::state::{
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
-use super::account::{self, describe_error, describe_problem};
+use super::account::{self, describe_acme_problem, describe_error};
 use super::https::AcmeHttpClient;
 use super::{dns, order_schedule, renewal};
 use crate::proxy::certificate::{self, now_ms};
@@ -42,7 +42,7 @@ const ORDER_POLL_POLICY: RetryPolicy = RetryPolicy::new()
 
 /// The reason why an attempt ended without a certificate.
 #[derive(Debug)]
-enum AttemptError {
+enum AcmeAttemptError {
     /// Another node or an operator changed the order, or the cluster has no quorum.
     Superseded(String),
     /// A temporary failure. The next attempt continues the same order at the CA.
@@ -53,8 +53,8 @@ enum AttemptError {
     RetryOnOtherBalancer(String),
 }
 
-impl From<Error> for AttemptError {
-    fn from(error: Error) -> AttemptError {
+impl From<Error> for AcmeAttemptError {
+    fn from(error: Error) -> AcmeAttemptError {
         let text = describe_error(&error);
         let temporary = ["rateLimited", "serverInternal", "badNonce"];
         match error {
@@ -64,9 +64,9 @@ impl From<Error> for AttemptError {
                     .as_ref()
                     .is_some_and(|kind| temporary.iter().any(|p| kind.ends_with(p))) =>
             {
-                AttemptError::Rejected(text)
+                AcmeAttemptError::Rejected(text)
             }
-            _ => AttemptError::Temporary(text),
+            _ => AcmeAttemptError::Temporary(text),
         }
     }
 }
@@ -112,28 +112,28 @@ pub async fn run_order_attempt(
     let outcome = match (order.dns, dns_command) {
         // Keep the words "has no dns_command" in this message, because nodes that run 0.4.0 search
         // the replicated error for them.
-        (true, None) => Err(AttemptError::RetryOnOtherBalancer(format!(
+        (true, None) => Err(AcmeAttemptError::RetryOnOtherBalancer(format!(
             "the ACME order uses the dns-01 challenge, but node {} has no dns_command in the [acme] section \
              of its node file",
             node.name
         ))),
         _ => work.obtain_certificate(account, before.map(AsRef::as_ref)).await,
     };
-    if !matches!(outcome, Err(AttemptError::Superseded(_))) {
+    if !matches!(outcome, Err(AcmeAttemptError::Superseded(_))) {
         work.remove_dns_records().await;
     }
     let (why, is_resumable) = match outcome {
         Ok(()) => return tracing::info!(certificate = order.name, "the certificate was issued"),
-        Err(AttemptError::Superseded(why)) => {
+        Err(AcmeAttemptError::Superseded(why)) => {
             return tracing::info!(
                 certificate = order.name,
                 why,
                 "this node stopped working on the ACME order"
             );
         }
-        Err(AttemptError::Temporary(why)) => (why, true),
-        Err(AttemptError::Rejected(why)) => (why, false),
-        Err(AttemptError::RetryOnOtherBalancer(why)) => {
+        Err(AcmeAttemptError::Temporary(why)) => (why, true),
+        Err(AcmeAttemptError::Rejected(why)) => (why, false),
+        Err(AcmeAttemptError::RetryOnOtherBalancer(why)) => {
             work.pass_order_to_next_balancer(why).await;
             return;
         }
@@ -147,11 +147,11 @@ impl AcmeOrderAttempt<'_> {
         &mut self,
         account: &AcmeAccount,
         before: Option<&Certificate>,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<(), AcmeAttemptError> {
         let key = self.load_or_generate_key()?;
         self.save_progress().await?;
         let (acme, https) =
-            account::load_account(account, self.cluster_secret).await.map_err(AttemptError::Temporary)?;
+            account::load_account(account, self.cluster_secret).await.map_err(AcmeAttemptError::Temporary)?;
         self.http_client = Some(https);
         let mut order = self.resume_order(&acme).await?;
         if order.is_none() {
@@ -165,14 +165,15 @@ impl AcmeOrderAttempt<'_> {
             order = Some(new);
         }
         let Some(mut order) = order else {
-            return Err(AttemptError::Temporary("there is no order".to_owned()));
+            return Err(AcmeAttemptError::Temporary("there is no order".to_owned()));
         };
         if order.state().status == OrderStatus::Pending {
             self.complete_challenges(&mut order).await?;
         }
         if order.state().status == OrderStatus::Ready {
-            let request =
-                self.signing_request(&key).map_err(|error| AttemptError::Rejected(error.to_string()))?;
+            let request = self
+                .build_certificate_signing_request(&key)
+                .map_err(|error| AcmeAttemptError::Rejected(error.to_string()))?;
             order.finalize_csr(&request).await?;
         }
         let chain = order.poll_certificate(&ORDER_POLL_POLICY).await?;
@@ -180,7 +181,7 @@ impl AcmeOrderAttempt<'_> {
     }
 
     /// Returns the private key of a resumed attempt, or generates a new key.
-    fn load_or_generate_key(&mut self) -> Result<KeyPair, AttemptError> {
+    fn load_or_generate_key(&mut self) -> Result<KeyPair, AcmeAttemptError> {
         let purpose = format!("key of certificate {}", self.order.name);
         let sealed = STANDARD.decode(&self.attempt_state.sealed).ok();
         let opened = sealed.and_then(|sealed| self.cluster_secret.decrypt_stored_secret(&purpose, &sealed));
@@ -189,7 +190,7 @@ impl AcmeOrderAttempt<'_> {
             return Ok(known);
         }
         let failed = |error: &dyn std::error::Error| {
-            AttemptError::Temporary(format!("failed to generate a private key: {error}"))
+            AcmeAttemptError::Temporary(format!("failed to generate a private key: {error}"))
         };
         let new = KeyPair::generate().map_err(|error| failed(&error))?;
         let sealed = self.cluster_secret.encrypt_stored_secret(&purpose, new.serialize_pem().as_bytes());
@@ -201,26 +202,26 @@ impl AcmeOrderAttempt<'_> {
 
     /// Fetches the order of a resumed attempt from the CA. Returns `None` if there is no such
     /// order, or if the CA has forgotten or rejected it.
-    async fn resume_order(&self, acme: &Account) -> Result<Option<Order>, AttemptError> {
+    async fn resume_order(&self, acme: &Account) -> Result<Option<Order>, AcmeAttemptError> {
         if self.attempt_state.url.is_empty() {
             return Ok(None);
         }
-        match acme.order(self.attempt_state.url.clone()).await.map_err(AttemptError::from) {
+        match acme.order(self.attempt_state.url.clone()).await.map_err(AcmeAttemptError::from) {
             Ok(mut order) => Ok((order.state().status != OrderStatus::Invalid).then_some(order)),
-            Err(AttemptError::Rejected(_)) => Ok(None),
+            Err(AcmeAttemptError::Rejected(_)) => Ok(None),
             Err(stop) => Err(stop),
         }
     }
 
     /// Checks that the CA offers the order's profile. A CA that does not support profiles would
     /// ignore the requested one.
-    fn verify_ca_offers_profile(&self, acme: &Account) -> Result<(), AttemptError> {
+    fn verify_ca_offers_profile(&self, acme: &Account) -> Result<(), AcmeAttemptError> {
         let profile = &self.order.profile;
         let offered: Vec<&str> = acme.profiles().map(|offered| offered.name).collect();
         if profile.is_empty() || offered.contains(&profile.as_str()) {
             return Ok(());
         }
-        Err(AttemptError::Rejected(format!(
+        Err(AcmeAttemptError::Rejected(format!(
             "the CA does not offer the profile {profile:?}, only {offered:?}; order the certificate again with another --profile"
         )))
     }
@@ -247,7 +248,7 @@ impl AcmeOrderAttempt<'_> {
     }
 
     /// Publishes the challenge responses, and waits until the CA has validated every host.
-    async fn complete_challenges(&mut self, order: &mut Order) -> Result<(), AttemptError> {
+    async fn complete_challenges(&mut self, order: &mut Order) -> Result<(), AcmeAttemptError> {
         let kind = if self.order.dns { ChallengeType::Dns01 } else { ChallengeType::Http01 };
         let (mut answers, mut records) = (Vec::new(), Vec::new());
         let mut all = order.authorizations();
@@ -265,13 +266,15 @@ impl AcmeOrderAttempt<'_> {
                 .iter()
                 .any(|ordered| dns::txt_record_name(ordered) == dns::txt_record_name(&host))
             {
-                return Err(AttemptError::Rejected(format!(
+                return Err(AcmeAttemptError::Rejected(format!(
                     "the CA asked to validate {host:?}, which is not a host of this order"
                 )));
             }
             let Some(challenge) = authorization.challenge(kind.clone()) else {
                 let way = if self.order.dns { "dns-01" } else { "http-01" };
-                return Err(AttemptError::Rejected(format!("the CA offers no {way} challenge for {host}")));
+                return Err(AcmeAttemptError::Rejected(format!(
+                    "the CA offers no {way} challenge for {host}"
+                )));
             };
             let proof = challenge.key_authorization();
             if self.order.dns {
@@ -294,7 +297,7 @@ impl AcmeOrderAttempt<'_> {
                 for record in &records {
                     dns::add_txt_record(command, &self.order.hosts, record)
                         .await
-                        .map_err(AttemptError::Temporary)?;
+                        .map_err(AcmeAttemptError::Temporary)?;
                 }
             }
             _ => tokio::time::sleep(CHALLENGE_PROPAGATION_DELAY).await,
@@ -311,11 +314,11 @@ impl AcmeOrderAttempt<'_> {
         }
         match order.poll_ready(&ORDER_POLL_POLICY).await? {
             OrderStatus::Ready => Ok(()),
-            _ => Err(AttemptError::Rejected(validation_errors(order).await)),
+            _ => Err(AcmeAttemptError::Rejected(validation_errors(order).await)),
         }
     }
 
-    fn signing_request(&self, key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
+    fn build_certificate_signing_request(&self, key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
         let mut params = CertificateParams::new(self.order.hosts.clone())?;
         params.distinguished_name = DistinguishedName::new();
         Ok(params.serialize_request(key)?.der().to_vec())
@@ -327,14 +330,14 @@ impl AcmeOrderAttempt<'_> {
         acme: &Account,
         chain: &str,
         key: &KeyPair,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<(), AcmeAttemptError> {
         let key = key.serialize_pem();
         let unusable =
-            |why: String| AttemptError::Rejected(format!("the CA issued an unusable certificate: {why}"));
+            |why: String| AcmeAttemptError::Rejected(format!("the CA issued an unusable certificate: {why}"));
         let now = now_ms();
         let inspected = certificate::validate_chain_and_key(chain, &key, now).map_err(unusable)?;
         let sealed = certificate::encrypt_certificate(self.cluster_secret, &self.order.name, &inspected);
-        let sealed = sealed.map_err(|error| AttemptError::Temporary(error.to_string()))?;
+        let sealed = sealed.map_err(|error| AcmeAttemptError::Temporary(error.to_string()))?;
         let ends = inspected.not_after_ms;
         (self.order.failures, self.order.error, self.order.error_from_attempt) = (0, String::new(), false);
         self.order.next_ms = renewal::default_renewal_time_ms(now, ends);
@@ -380,7 +383,7 @@ impl AcmeOrderAttempt<'_> {
         // Release the ACME attempt so that another node can resume it. This node may have started
         // the attempt before its `dns_command` was removed.
         let attempt = self.order.attempt.clone().map(|attempt| OrderAttempt { node: None, ..attempt });
-        if let Err(AttemptError::Superseded(why)) = self.replicate_progress(attempt, None).await {
+        if let Err(AcmeAttemptError::Superseded(why)) = self.replicate_progress(attempt, None).await {
             tracing::info!(
                 certificate = self.order.name,
                 why,
@@ -396,7 +399,7 @@ impl AcmeOrderAttempt<'_> {
         self.order.next_ms = order_schedule::next_attempt_at_unix_ms(now_ms(), self.order.failures, rest);
         let kept = OrderAttempt { node: None, answers: Vec::new(), ..self.attempt_state.clone() };
         let kept = (is_resumable && !kept.url.is_empty()).then_some(kept);
-        if let Err(AttemptError::Superseded(why)) = self.replicate_progress(kept, None).await {
+        if let Err(AcmeAttemptError::Superseded(why)) = self.replicate_progress(kept, None).await {
             tracing::info!(
                 certificate = self.order.name,
                 why,
@@ -405,7 +408,7 @@ impl AcmeOrderAttempt<'_> {
         }
     }
 
-    async fn save_progress(&mut self) -> Result<(), AttemptError> {
+    async fn save_progress(&mut self) -> Result<(), AcmeAttemptError> {
         self.replicate_progress(Some(self.attempt_state.clone()), None).await
     }
 
@@ -413,11 +416,11 @@ impl AcmeOrderAttempt<'_> {
         &mut self,
         attempt: Option<OrderAttempt>,
         issued: Option<Certificate>,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<(), AcmeAttemptError> {
         let order = CertificateOrder { attempt, ..self.order.clone() };
         let change = Change::OrderProgress { order, issued };
         let outcome = self.cluster.propose(change, AUTOMATIC_CHANGE_AUTHOR).await;
-        self.order.index = outcome.map_err(|error| AttemptError::Superseded(error.to_string()))?.index;
+        self.order.index = outcome.map_err(|error| AcmeAttemptError::Superseded(error.to_string()))?.index;
         Ok(())
     }
 }
@@ -432,7 +435,7 @@ async fn validation_errors(order: &mut Order) -> String {
         }
         let errors = authorization.challenges.iter().filter_map(|challenge| challenge.error.as_ref());
         let host = authorization.identifier().to_string();
-        host_errors.extend(errors.map(|problem| format!("{host}: {}", describe_problem(problem))));
+        host_errors.extend(errors.map(|problem| format!("{host}: {}", describe_acme_problem(problem))));
     }
     let text =
         if host_errors.is_empty() { "the CA gave no reason".to_owned() } else { host_errors.join("; ") };

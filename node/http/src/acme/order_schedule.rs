@@ -77,7 +77,7 @@ pub fn missing_acme_challenge_prerequisite(state: &State, order: &CertificateOrd
                 && listener.configured_backends().any(|proxy| proxy.health == Health::Up)
         })
     };
-    order.hosts.iter().find_map(|host| match challenge_vips(state, host) {
+    order.hosts.iter().find_map(|host| match vips_serving_http_challenge(state, host) {
         Err(missing) => Some(missing),
         Ok(vips) if vips.iter().any(is_served) => None,
         Ok(_) => {
@@ -87,7 +87,7 @@ pub fn missing_acme_challenge_prerequisite(state: &State, order: &CertificateOrd
 }
 
 /// Returns the VIPs on which the proxies can serve `http-01` responses for `host`.
-fn challenge_vips(state: &State, host: &str) -> Result<Vec<IpAddr>, String> {
+fn vips_serving_http_challenge(state: &State, host: &str) -> Result<Vec<IpAddr>, String> {
     let http = || state.services.iter().map(|s| &s.config).filter(|s| s.mode == Mode::Http);
     let of_host: Vec<&Service> = http().filter(|service| serves_host(service, host)).collect();
     let Some(first) = of_host.first() else {
@@ -215,7 +215,9 @@ mod tests {
     #[test]
     fn missing_prerequisites_are_reported_with_a_remedy() {
         let error_for = |services: &str, host: &str| {
-            challenge_vips(&cluster_state_from_services_toml(services), host).err().unwrap_or_default()
+            vips_serving_http_challenge(&cluster_state_from_services_toml(services), host)
+                .err()
+                .unwrap_or_default()
         };
         let tls = "[service.http]\nhosts = [\"shop.example\", \"*.a.example\"]\ntls = true\n";
         let alone = service_toml("shop", "192.0.2.100", 443, "http", tls);

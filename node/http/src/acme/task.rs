@@ -59,7 +59,7 @@ pub async fn run_acme_loop(cluster: ClusterHandle, secret: ClusterKey, dns_comma
         if can_propose && renewal_check_at <= Instant::now() {
             renewal_check_at = Instant::now() + RENEWAL_CHECK_INTERVAL;
             if order_schedule::balancer_for_next_acme_attempt(&view, 0) == Some(view.node.id) {
-                check_early_renewals(&cluster, &secret, &view).await;
+                schedule_ca_requested_renewals(&cluster, &secret, &view).await;
             }
         }
         tokio::select! {
@@ -71,7 +71,7 @@ pub async fn run_acme_loop(cluster: ClusterHandle, secret: ClusterKey, dns_comma
 
 /// Schedules an earlier renewal for a certificate if the CA requests one. CAs make such requests a
 /// few hours before a mass revocation.
-async fn check_early_renewals(cluster: &ClusterHandle, secret: &ClusterKey, view: &ClusterView) {
+async fn schedule_ca_requested_renewals(cluster: &ClusterHandle, secret: &ClusterKey, view: &ClusterView) {
     let state = &view.state;
     let idle = |order: &&Arc<CertificateOrder>| order.attempt.is_none() && order.failures == 0;
     let (Some(account), Some(_)) = (&state.account, state.orders.iter().find(idle)) else { return };

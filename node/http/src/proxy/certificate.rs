@@ -33,7 +33,7 @@ const MIN_RSA_BITS: usize = 2048;
 
 /// The prefix of the description that [`describe_key_type`] returns for an RSA key, as in `RSA
 /// 2048`.
-pub const RSA_KEY_PREFIX: &str = "RSA";
+pub const RSA_KEY_DESCRIPTION_PREFIX: &str = "RSA";
 
 /// The maximum length in bytes of a certificate chain and its private key in PEM format. After
 /// encryption and Base64 encoding, the text must fit into [`MAX_ENCRYPTED_CERTIFICATE_LEN`].
@@ -223,7 +223,7 @@ pub fn describe_key_type(pem: &str) -> Option<String> {
     let ders = chain::read_certificates(pem).ok()?;
     let parsed = chain::parse_certificates(&ders).ok()?;
     match parsed.first()?.public_key().parsed().ok()? {
-        PublicKey::RSA(key) => Some(format!("{RSA_KEY_PREFIX} {}", key.key_size())),
+        PublicKey::RSA(key) => Some(format!("{RSA_KEY_DESCRIPTION_PREFIX} {}", key.key_size())),
         PublicKey::EC(key) => Some(match key.key_size() {
             0..=256 => "ECDSA P-256".to_owned(),
             257..=384 => "ECDSA P-384".to_owned(),
@@ -235,7 +235,7 @@ pub fn describe_key_type(pem: &str) -> Option<String> {
 
 /// Returns whether the first certificate in a PEM text has an RSA key.
 pub fn is_rsa(pem: &str) -> bool {
-    describe_key_type(pem).is_some_and(|kind| kind.starts_with(RSA_KEY_PREFIX))
+    describe_key_type(pem).is_some_and(|kind| kind.starts_with(RSA_KEY_DESCRIPTION_PREFIX))
 }
 
 fn encryption_context_label(name: &str) -> String {

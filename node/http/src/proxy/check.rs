@@ -9,7 +9,7 @@ use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::{Certificate, ConfigProblem};
 use komainu_proto::domain::{Document, Mode, Service};
 
-use super::files::{ProxyFiles, RejectedCertificates};
+use super::files::{HaproxyAuxiliaryFiles, RejectedCertificates};
 use super::model::{HaproxyConfigModel, Listener};
 use super::process::{self, HaproxyAlert};
 use super::runtime_certificates::ChallengeResponses;
@@ -67,7 +67,8 @@ fn run_haproxy_check(
 ) -> Result<Vec<HaproxyAlert>, String> {
     let mut rejected = RejectedCertificates::new();
     loop {
-        let files = ProxyFiles::new(model, certificates, secret, &ChallengeResponses::new(), &rejected)?;
+        let files =
+            HaproxyAuxiliaryFiles::new(model, certificates, secret, &ChallengeResponses::new(), &rejected)?;
         // In check mode HAProxy binds nothing, so any addresses will do.
         let hop = |listener: &Listener| {
             listener.has_passthrough().then(|| ("abns@a".to_owned(), "abns@a".to_owned()))
@@ -91,7 +92,7 @@ fn run_haproxy_check(
 ///
 /// # Errors
 /// Returns a message if HAProxy's check does not complete.
-pub fn rejected_certificates(files: &ProxyFiles) -> Result<RejectedCertificates, String> {
+pub fn rejected_certificates(files: &HaproxyAuxiliaryFiles) -> Result<RejectedCertificates, String> {
     let (certificates, files): (Vec<_>, Vec<_>) = files.certificates().unzip();
     let rejected = rejected_certificate_files(&files)?.into_iter();
     Ok(rejected.map(|(index, reason)| (certificates[index].clone(), reason)).collect())

@@ -23,7 +23,7 @@ use komainu_proto::http::{
 };
 
 use self::tls::{CIPHERS, deny_client_ca_mismatch, ignored_verify_errors, require_matching_sni};
-use super::model::{ClientPolicy, HaproxyConfigModel, Listener, Pool, RouteTarget, SuspensionReason};
+use super::model::{ClientPolicy, HaproxyConfigModel, Listener, Pool, RouteTarget, ServiceSuspensionReason};
 use super::quote::quote;
 use super::redirect::render_redirect;
 use super::routes::target_name;
@@ -74,14 +74,14 @@ pub struct HaproxyConfigPaths {
     /// Path of [`LUA_SCRIPT`], if any service needs it.
     pub lua_script: Option<String>,
     /// The sockets and files of each listener, in the order of [`HaproxyConfigModel::listeners`].
-    pub listener_paths: Vec<ListenerPaths>,
+    pub listener_paths: Vec<ListenerSocketsAndFiles>,
     /// The files of each service, in the order of [`HaproxyConfigModel::pools`].
     pub pool_paths: Vec<BackendSectionFilePaths>,
 }
 
 /// The socket and files of a listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ListenerPaths {
+pub struct ListenerSocketsAndFiles {
     /// The listening socket, as an argument of `bind`.
     pub bind_address: String,
     /// Path of the listener's routing map ([`routes::render_routing_map`]).
@@ -188,10 +188,10 @@ fn render_frontend(
     out: &mut String,
     listener: &Listener,
     vip: SocketAddr,
-    own: &ListenerPaths,
+    own: &ListenerSocketsAndFiles,
     locations: &HaproxyConfigPaths,
 ) {
-    let ListenerPaths {
+    let ListenerSocketsAndFiles {
         bind_address: listen,
         routing_map: file,
         tls_options: options,
@@ -328,12 +328,13 @@ fn render_backend(
     // each other and may be access rules.
     let custom_lines: Result<Vec<String>, String> =
         custom_lines::translate_custom_lines(&http.haproxy).into_iter().collect();
-    let suspension =
-        pool.suspension_reason.or(custom_lines.is_err().then_some(SuspensionReason::InvalidCustomLine));
+    let suspension = pool
+        .suspension_reason
+        .or(custom_lines.is_err().then_some(ServiceSuspensionReason::InvalidCustomLine));
     if let Some(suspension) = suspension {
         let text = match suspension {
-            SuspensionReason::InvalidCustomLine => "the configuration of this service is invalid",
-            SuspensionReason::LoadingPasswordHashes => "this service is starting",
+            ServiceSuspensionReason::InvalidCustomLine => "the configuration of this service is invalid",
+            ServiceSuspensionReason::LoadingPasswordHashes => "this service is starting",
         };
         let _ = writeln!(
             out,
@@ -342,7 +343,7 @@ fn render_backend(
         return servers::render(out, pool, locations, servers);
     }
     if pool.shares_hostname_with_protected_service {
-        identity::remove_login_headers(out);
+        identity::render_user_header_removal_rules(out);
     }
     if pool.requires_matching_sni {
         require_matching_sni(out);
@@ -375,7 +376,7 @@ fn render_backend(
     for line in custom_lines.unwrap_or_default() {
         let _ = writeln!(out, "  {line}");
     }
-    identity::render_delete_header_name_variants(out, http);
+    identity::render_header_variant_removal_rules(out, http);
     if let Some(cookie) = &http.cookie {
         persistence::render_sticky_cookie_rules(out, cookie, http.tls);
     }
@@ -499,11 +500,11 @@ mod tests {
 
     #[test]
     fn user_text_never_becomes_a_directive() {
-        let own = ListenerPaths {
+        let own = ListenerSocketsAndFiles {
             bind_address: "127.0.0.1:1".to_owned(),
             passthrough_map: Some("names".to_owned()),
             internal_http_frontend_socket: Some(("fd@8".to_owned(), "unix@a".to_owned())),
-            ..ListenerPaths::default()
+            ..ListenerSocketsAndFiles::default()
         };
         let locations = HaproxyConfigPaths { listener_paths: vec![own], ..HaproxyConfigPaths::default() };
         for text in INJECTION_STRINGS {

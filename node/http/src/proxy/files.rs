@@ -8,9 +8,9 @@ use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::Certificate;
 use komainu_config::pem::{self, CERTIFICATE_LABEL};
 
-use super::config::{self, HaproxyConfigPaths, ListenerPaths, tls};
+use super::config::{self, HaproxyConfigPaths, ListenerSocketsAndFiles, tls};
 use super::model::{HaproxyConfigModel, Pool};
-use super::runtime_certificates::{self, ChallengeResponses, LoadedCertificate, RuntimeCertificates};
+use super::runtime_certificates::{self, CertificatesLoadedInHaproxy, ChallengeResponses, LoadedCertificate};
 use super::servers::BackendSectionFilePaths;
 use super::sni::{self, CandidateCertificate};
 use super::{certificate, passthrough, process, routes};
@@ -19,7 +19,7 @@ use super::{certificate, passthrough, process, routes};
 pub type RejectedCertificates = Vec<(Arc<Certificate>, String)>;
 
 /// All auxiliary files of one HAProxy process.
-pub struct ProxyFiles {
+pub struct HaproxyAuxiliaryFiles {
     /// For each listener: its routing map, its TLS passthrough map, and its TLS files.
     listener_files: Vec<(OwnedFd, Option<OwnedFd>, tls::TlsFiles)>,
     certificates: Vec<CertificateFile>,
@@ -43,7 +43,7 @@ struct CertificateFile {
     file: Result<OwnedFd, String>,
 }
 
-impl ProxyFiles {
+impl HaproxyAuxiliaryFiles {
     /// Creates the files for `model`, with all `certificates` except the `rejected` ones.
     ///
     /// # Errors
@@ -54,7 +54,7 @@ impl ProxyFiles {
         secret: Option<&ClusterKey>,
         answers: &ChallengeResponses,
         rejected: &RejectedCertificates,
-    ) -> Result<ProxyFiles, String> {
+    ) -> Result<HaproxyAuxiliaryFiles, String> {
         let failed = |error: io::Error| format!("failed to create the proxy's files: {error}");
         let mut given = Vec::new();
         for certificate in certificates {
@@ -103,7 +103,7 @@ impl ProxyFiles {
             ))
         });
         let listeners = listeners.collect::<io::Result<_>>().map_err(failed)?;
-        Ok(ProxyFiles {
+        Ok(HaproxyAuxiliaryFiles {
             listener_files: listeners,
             certificate_list_file: process::create_in_memory_file("komainu-certificates", &listed.0)
                 .map_err(failed)?,
@@ -158,13 +158,13 @@ impl ProxyFiles {
 
     /// Returns the certificates and ACME challenge responses that a new HAProxy process loads from
     /// these files.
-    pub(super) fn runtime_certificates(&self, answers: &ChallengeResponses) -> RuntimeCertificates {
+    pub(super) fn runtime_certificates(&self, answers: &ChallengeResponses) -> CertificatesLoadedInHaproxy {
         let certificates = self.certificates.iter().map(|given| LoadedCertificate {
             certificate: given.certificate.clone(),
             is_rsa: given.is_rsa,
             file: given.file.as_ref().ok().map(process::fd_path),
         });
-        RuntimeCertificates {
+        CertificatesLoadedInHaproxy {
             certificates: certificates.collect(),
             certificate_list: self.certificate_list.clone(),
             challenge_map_path: process::fd_path(&self.acme_challenge_map),
@@ -173,7 +173,7 @@ impl ProxyFiles {
     }
 
     /// Returns the file paths that HAProxy's configuration refers to. `listens` supplies
-    /// [`ListenerPaths::bind_address`] and [`ListenerPaths::internal_http_frontend_socket`] for each listener.
+    /// [`ListenerSocketsAndFiles::bind_address`] and [`ListenerSocketsAndFiles::internal_http_frontend_socket`] for each listener.
     pub fn config_paths(
         &self,
         control: Option<String>,
@@ -181,7 +181,7 @@ impl ProxyFiles {
     ) -> HaproxyConfigPaths {
         let path = |fd: &Option<OwnedFd>| fd.as_ref().map(process::fd_path);
         let listeners = listens.zip(&self.listener_files);
-        let listeners = listeners.map(|((listen, hop), (routes, names, tls))| ListenerPaths {
+        let listeners = listeners.map(|((listen, hop), (routes, names, tls))| ListenerSocketsAndFiles {
             bind_address: listen,
             routing_map: process::fd_path(routes),
             passthrough_map: path(names),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::files::ProxyFiles;
+use super::files::HaproxyAuxiliaryFiles;
 use super::model::HaproxyConfigModel;
 use super::passthrough::InterFrontendSocket;
 use super::process::{self, HaproxyProcess};
@@ -102,7 +102,7 @@ pub(super) fn start_haproxy(
     model: &HaproxyConfigModel,
     servers: &HaproxyServers,
     binds: &[SocketAddr],
-    files: &ProxyFiles,
+    files: &HaproxyAuxiliaryFiles,
     sockets: &ListenSockets<'_>,
     control: &Path,
 ) -> Result<StartingHaproxyProcess, String> {

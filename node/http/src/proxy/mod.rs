@@ -62,6 +62,6 @@ pub mod supervisor;
 mod upgrade_detection;
 pub mod version;
 
-pub use network::ProxyNetwork;
+pub use network::LocalProxyRouteManager;
 pub use statistics::{PROXY_PSEUDO_BACKEND_ID, ProxyStatistics};
 pub use supervisor::ProxySupervisor;

@@ -39,9 +39,9 @@ pub struct Listener {
     /// Whether any service on this listener has an access log.
     pub access_log: bool,
     /// The TLS settings for hosts that are not in `tls_by_host`.
-    pub default_tls: Arc<ClientTls>,
+    pub default_tls: Arc<FrontendTlsSettings>,
     /// The TLS settings of each host. This map is empty if all hosts have the same settings.
-    pub tls_by_host: BTreeMap<String, Arc<ClientTls>>,
+    pub tls_by_host: BTreeMap<String, Arc<FrontendTlsSettings>>,
     /// The client inactivity timeout in ms. `None` selects the default.
     pub client_timeout_ms: Option<u32>,
     /// Whether any service on this listener has access rules. Such a listener validates paths more
@@ -54,7 +54,7 @@ pub struct Listener {
 
 /// The settings for TLS between clients and the proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClientTls {
+pub struct FrontendTlsSettings {
     /// The protocol versions and ciphers. `None` means [`TlsProfile::Intermediate`].
     pub profile: Option<TlsProfile>,
     /// The CA certificates, in PEM format, that client certificates must chain to. With `None`,
@@ -64,9 +64,9 @@ pub struct ClientTls {
     pub client_crl: Option<String>,
 }
 
-impl ClientTls {
-    fn from_http_settings(http: &Http) -> ClientTls {
-        ClientTls {
+impl FrontendTlsSettings {
+    fn from_http_settings(http: &Http) -> FrontendTlsSettings {
+        FrontendTlsSettings {
             profile: http.tls_profile.filter(|profile| *profile != TlsProfile::Intermediate),
             client_ca: http.client_ca.clone(),
             client_crl: http.client_crl.clone(),
@@ -130,12 +130,12 @@ pub struct Pool {
     pub shares_hostname_with_protected_service: bool,
     /// The reason why the service responds to every request with status 503, or `None` if it works
     /// normally.
-    pub suspension_reason: Option<SuspensionReason>,
+    pub suspension_reason: Option<ServiceSuspensionReason>,
 }
 
 /// The reason why a service cannot enforce its access rules, and therefore serves no requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SuspensionReason {
+pub enum ServiceSuspensionReason {
     /// One of the service's custom HAProxy lines is invalid.
     InvalidCustomLine,
     /// The service waits for a new HAProxy process, which is still loading the password hashes.
@@ -150,7 +150,7 @@ impl Pool {
 
     /// Makes the service respond with status 503, and drops the settings that could delay or
     /// prevent the start of HAProxy.
-    pub fn suspend(&mut self, reason: SuspensionReason) {
+    pub fn suspend(&mut self, reason: ServiceSuspensionReason) {
         self.suspension_reason = Some(reason);
         self.proxy_settings.users.clear();
         self.proxy_settings.haproxy.clear();
@@ -219,7 +219,7 @@ impl HaproxyConfigModel {
                         listener.client_timeout_ms.max(http.client_ms.or(Some(DEFAULT_CLIENT_TIMEOUT_MS)));
                 }
                 if own && http.tls {
-                    let tls = Arc::new(ClientTls::from_http_settings(&http));
+                    let tls = Arc::new(FrontendTlsSettings::from_http_settings(&http));
                     let hosts = if http.hosts.is_empty() { &any[..] } else { &http.hosts };
                     listener.tls_by_host.extend(hosts.iter().map(|host| (host.clone(), tls.clone())));
                     own_tls.push((at, tls));
@@ -264,7 +264,7 @@ impl HaproxyConfigModel {
                 listener.default_tls = listener.tls_by_host.remove("*").unwrap_or_default();
             }
         }
-        let on_login_hosts = login_hosts::services_on_auth_hosts(&model);
+        let on_login_hosts = login_hosts::services_on_login_protected_hosts(&model);
         for (pool, own) in model.pools.iter_mut().zip(tls) {
             pool.shares_hostname_with_protected_service = on_login_hosts.contains(&pool.name);
             pool.requires_matching_sni = own.iter().any(|(at, tls)| {

@@ -23,7 +23,7 @@ use komainu_system::data_path_state::DataPathState;
 const ROUTE_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The network configuration that connects the data path with this node's proxy.
-pub struct ProxyNetwork {
+pub struct LocalProxyRouteManager {
     node: NodeId,
     data_path: Arc<DataPathState>,
     /// Name of the service interface.
@@ -44,11 +44,11 @@ struct InstalledRoutes {
     is_shut_down: bool,
 }
 
-impl ProxyNetwork {
+impl LocalProxyRouteManager {
     /// Creates the proxy network state of `node`. `service` names the interface that faces the
     /// clients. Nothing is installed yet.
-    pub fn new(node: NodeId, lane: Arc<DataPathState>, service: &str) -> ProxyNetwork {
-        ProxyNetwork {
+    pub fn new(node: NodeId, lane: Arc<DataPathState>, service: &str) -> LocalProxyRouteManager {
+        LocalProxyRouteManager {
             node,
             data_path: lane,
             service_interface: service.to_owned(),
@@ -92,7 +92,7 @@ impl ProxyNetwork {
         self.installed_routes.lock().unwrap_or_else(PoisonError::into_inner).warning.clone()
     }
 
-    /// Removes all addresses and routes. Later calls of [`ProxyNetwork::sync_with_state`] have no
+    /// Removes all addresses and routes. Later calls of [`LocalProxyRouteManager::sync_with_state`] have no
     /// effect.
     pub fn close(&self) {
         let mut installed = self.installed_routes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -203,7 +203,7 @@ fn apply_route_changes(
 fn repair_routes(kernel: &mut ProxyRoutes, routes: &ProxyReplyRoutes) -> io::Result<()> {
     let mut missing = false;
     for (&(group, address), &answers) in routes {
-        missing |= kernel.restore_missing(address, group.0, answers)?;
+        missing |= kernel.restore_missing_kernel_entries(address, group.0, answers)?;
     }
     if missing {
         tracing::warn!(

@@ -149,7 +149,7 @@ impl RuntimeApiSession {
     }
 
     /// Returns how long queries have been failing without a success, as of `now`.
-    pub(super) fn failure_duration(&self, now: Instant) -> Duration {
+    pub(super) fn time_spent_failing(&self, now: Instant) -> Duration {
         self.failing_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
@@ -238,7 +238,7 @@ mod tests {
         session.stream.set_read_timeout(Some(timeout)).unwrap();
         assert_eq!(session.query("second").unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert!(started.elapsed() < timeout / 2, "the query waited for the outstanding response");
-        assert!(session.failure_duration(started + timeout) >= timeout);
+        assert!(session.time_spent_failing(started + timeout) >= timeout);
 
         process.write_all(b"> ").unwrap();
         let responder = std::thread::spawn(move || {
@@ -249,6 +249,6 @@ mod tests {
         });
         assert_eq!(session.query("third").unwrap(), "timely");
         assert_eq!(responder.join().unwrap(), ["first", "third"]);
-        assert_eq!(session.failure_duration(started + timeout), Duration::ZERO);
+        assert_eq!(session.time_spent_failing(started + timeout), Duration::ZERO);
     }
 }

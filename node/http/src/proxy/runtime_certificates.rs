@@ -55,7 +55,7 @@ pub struct LoadedCertificate {
 
 /// The certificates and challenge responses in a running HAProxy process.
 #[derive(Debug)]
-pub struct RuntimeCertificates {
+pub struct CertificatesLoadedInHaproxy {
     /// The certificates, in the order of the replicated state.
     pub certificates: Vec<LoadedCertificate>,
     /// The text of HAProxy's `crt-list`, and the time at which it must be regenerated
@@ -67,7 +67,7 @@ pub struct RuntimeCertificates {
     pub challenge_responses: ChallengeResponses,
 }
 
-impl RuntimeCertificates {
+impl CertificatesLoadedInHaproxy {
     /// Sends changed certificates and challenge responses to the process. Returns `false` if a
     /// reload is needed, because certificates were added or removed or an update failed.
     pub fn update_without_reload(

@@ -215,7 +215,7 @@ fn server_options(pool: &Pool, locations: &BackendSectionFilePaths) -> Vec<Strin
 }
 
 /// The servers of a running HAProxy process.
-pub(super) struct RuntimeServers {
+pub(super) struct ServersLoadedInHaproxy {
     /// All servers in the process, including those of removed backends.
     all_servers: HaproxyServers,
     /// The list of servers that was last applied to HAProxy without any error.
@@ -226,18 +226,18 @@ pub(super) struct RuntimeServers {
     active_backup_services: BTreeSet<String>,
 }
 
-impl RuntimeServers {
+impl ServersLoadedInHaproxy {
     /// Returns the state of a process that was started with `servers`.
     pub(super) fn new(
         model: &HaproxyConfigModel,
         locations: &[BackendSectionFilePaths],
         servers: &Arc<HaproxyServers>,
-    ) -> RuntimeServers {
+    ) -> ServersLoadedInHaproxy {
         let options = |(pool, locations): (&Pool, &BackendSectionFilePaths)| {
             (pool.name.clone(), server_options(pool, locations))
         };
         let active_backup = model.pools.iter().filter(|pool| pool.scheduler == Scheduler::ActiveBackup);
-        RuntimeServers {
+        ServersLoadedInHaproxy {
             active_backup_services: active_backup.map(|pool| pool.name.clone()).collect(),
             all_servers: HaproxyServers::clone(servers),
             last_applied_servers: servers.clone(),
@@ -323,7 +323,7 @@ impl RuntimeServers {
         runtime_api::execute(socket, self.server_update_commands(wanted))
     }
 
-    /// Like [`RuntimeServers::update_existing_servers`], but leaves the servers that are not in `wanted`
+    /// Like [`ServersLoadedInHaproxy::update_existing_servers`], but leaves the servers that are not in `wanted`
     /// unchanged.
     ///
     /// # Errors
@@ -359,7 +359,7 @@ impl RuntimeServers {
         self.update_existing_servers(socket, &merged)
     }
 
-    /// Returns the commands for [`RuntimeServers::update_existing_servers`]. Servers are enabled before
+    /// Returns the commands for [`ServersLoadedInHaproxy::update_existing_servers`]. Servers are enabled before
     /// others are disabled, so replacing the only backend of a service causes no outage. The
     /// scheduler `active_backup` needs the opposite order, so that two backends never take
     /// connections at once.
@@ -489,7 +489,7 @@ mod tests {
             weight,
         };
         let named = |name: &str, server| (("a".to_owned(), name.to_owned()), server);
-        let mut live = RuntimeServers {
+        let mut live = ServersLoadedInHaproxy {
             all_servers: HaproxyServers::from([
                 named("old", server(1, Some(1))),
                 named("young", server(2, None)),

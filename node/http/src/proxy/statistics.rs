@@ -72,7 +72,7 @@ pub struct BackendStatisticsEntry {
 #[derive(Debug, Default)]
 pub struct ProxyStatistics {
     /// This lock is never held during I/O.
-    process_registry: Mutex<ProcessRegistry>,
+    process_registry: Mutex<HaproxyProcessRegistry>,
     /// Old HAProxy processes that still have connections. This lock is held while the processes are
     /// polled. Take it before `process_registry`.
     replaced_processes: Mutex<Vec<ReplacedProcess>>,
@@ -80,7 +80,7 @@ pub struct ProxyStatistics {
 }
 
 #[derive(Debug, Default)]
-struct ProcessRegistry {
+struct HaproxyProcessRegistry {
     /// The runtime API socket of the newest HAProxy process.
     newest_runtime_api_socket: Option<PathBuf>,
     /// The number of times that a new HAProxy process has replaced the previous one.
@@ -108,7 +108,7 @@ impl ReplacedProcess {
     /// Closes the selected client sessions of this old HAProxy process. Returns whether the process
     /// still has client connections. If none remain, this method also reads the final statistics.
     fn poll(&mut self) -> io::Result<bool> {
-        self.close_pending_sessions()?;
+        self.close_sessions_marked_for_closing()?;
         let jobs = |line: &str| line.strip_prefix("Jobs: ")?.trim().parse::<u32>().ok();
         // The process has clients only if it has more than one job, because HAProxy counts this
         // runtime API session as a job.
@@ -193,7 +193,7 @@ impl ProxyStatistics {
                     } else {
                         PROCESS_EXIT_TIMEOUT
                     };
-                    if process.runtime_api_session.failure_duration(now) < limit {
+                    if process.runtime_api_session.time_spent_failing(now) < limit {
                         return true;
                     }
                     uncontrolled.push((process.pid, error));

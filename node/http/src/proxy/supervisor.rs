@@ -34,14 +34,14 @@ use self::reload::StartingProxy;
 use self::session_closer::SessionCloser;
 use super::files::RejectedCertificates;
 use super::model::HaproxyConfigModel;
-use super::network::ProxyNetwork;
+use super::network::LocalProxyRouteManager;
 use super::passthrough::InterFrontendSocket;
 use super::process::HaproxyProcess;
-use super::runtime_certificates::{self, RuntimeCertificates};
-use super::servers::{self, HaproxyServers, RuntimeServers, ServiceAndBackendNameSet};
+use super::runtime_certificates::{self, CertificatesLoadedInHaproxy};
+use super::servers::{self, HaproxyServers, ServersLoadedInHaproxy, ServiceAndBackendNameSet};
 use super::statistics::ProxyStatistics;
 use super::stick_table::StickTableSync;
-use super::upgrade_detection::HaproxyBinarySnapshot;
+use super::upgrade_detection::HaproxyBinaryFileVersions;
 use super::{launch, runtime_api};
 
 /// Interval of the supervisor loop. A dead process is detected within this time.
@@ -94,7 +94,7 @@ struct SupervisorThread {
     cluster: ClusterHandle,
     cluster_view_rx: watch::Receiver<Arc<ClusterView>>,
     runtime: Handle,
-    network: Arc<ProxyNetwork>,
+    network: Arc<LocalProxyRouteManager>,
     /// The cluster secret, which decrypts the certificates. `None` if this node has no secret.
     cluster_secret: Option<ClusterKey>,
     /// Directory for the sockets of the runtime API.
@@ -148,10 +148,10 @@ struct RunningProxy {
     /// Whether services with `users` are suspended until the next process is ready.
     has_suspended_auth_services: bool,
     bind_addresses: Vec<SocketAddr>,
-    certificates: RuntimeCertificates,
-    servers: RuntimeServers,
+    certificates: CertificatesLoadedInHaproxy,
+    servers: ServersLoadedInHaproxy,
     last_ping_at: Instant,
-    binary_snapshot: HaproxyBinarySnapshot,
+    binary_versions_at_start: HaproxyBinaryFileVersions,
 }
 
 impl ProxySupervisor {
@@ -162,7 +162,7 @@ impl ProxySupervisor {
     pub fn start(
         node: NodeId,
         cluster: ClusterHandle,
-        network: Arc<ProxyNetwork>,
+        network: Arc<LocalProxyRouteManager>,
         secret: Option<ClusterKey>,
         run_dir: &Path,
         counted: Arc<ProxyStatistics>,
@@ -349,7 +349,7 @@ impl SupervisorThread {
                 running.last_ping_at = now;
                 match runtime_api::ping(&running.runtime_api_socket) {
                     Ok(()) => {
-                        if running.config_model.is_some() && running.binary_snapshot.is_outdated() {
+                        if running.config_model.is_some() && running.binary_versions_at_start.is_outdated() {
                             tracing::info!(
                                 "HAProxy or one of its libraries was upgraded: reloading the proxy"
                             );

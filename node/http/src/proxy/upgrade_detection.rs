@@ -13,7 +13,7 @@ use super::process;
 
 /// The HAProxy binary and its libraries, as they were when a process started.
 #[derive(Debug, Default)]
-pub(super) struct HaproxyBinarySnapshot(Vec<(PathBuf, FileIdentity)>);
+pub(super) struct HaproxyBinaryFileVersions(Vec<(PathBuf, FileIdentity)>);
 
 /// The device, inode and modification time of a file, or `None` if it does not exist.
 type FileIdentity = Option<(u64, u64, i64)>;
@@ -34,11 +34,13 @@ pub(super) fn binary_and_libraries(program: &Path) -> Vec<PathBuf> {
     listed.lines().filter_map(library).chain([program.to_owned()]).collect()
 }
 
-impl HaproxyBinarySnapshot {
+impl HaproxyBinaryFileVersions {
     /// Records the files that are installed now.
-    pub(super) fn snapshot() -> HaproxyBinarySnapshot {
-        let Some(program) = process::find_haproxy_binary() else { return HaproxyBinarySnapshot::default() };
-        HaproxyBinarySnapshot(
+    pub(super) fn snapshot() -> HaproxyBinaryFileVersions {
+        let Some(program) = process::find_haproxy_binary() else {
+            return HaproxyBinaryFileVersions::default();
+        };
+        HaproxyBinaryFileVersions(
             binary_and_libraries(&program)
                 .into_iter()
                 .map(|file| (file.clone(), file_identity(&file)))

@@ -8,7 +8,7 @@ use komainu_cluster::state::{BackendState, Change, ServiceState, State};
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Health;
 
-use super::lookup::DnsSource;
+use super::lookup::DnsLookupTarget;
 use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameStates, EndpointsInUse};
 use super::{can_forward_to, choose_address};
 
@@ -27,7 +27,7 @@ fn backends_with_dns_names(state: &State) -> Vec<(&ServiceState, &BackendState, 
 pub(super) fn add_endpoints_in_use(state: &State, in_use: &mut EndpointsInUse) {
     for (_, backend, name) in backends_with_dns_names(state) {
         let endpoint = SocketAddr::new(backend.config.address, 0);
-        in_use.entry(DnsSource::Host(name.clone(), 0)).or_default().insert(endpoint);
+        in_use.entry(DnsLookupTarget::Host(name.clone(), 0)).or_default().insert(endpoint);
     }
 }
 
@@ -46,7 +46,7 @@ pub(super) fn find_backends_with_stale_address(
     let working: BTreeSet<IpAddr> = working.map(|(_, backend, _)| backend.config.address).collect();
     let mut moves: BTreeMap<(&String, IpAddr), IpAddr> = BTreeMap::new();
     for (service, backend, name) in backends {
-        let Some(known) = names.get(&DnsSource::Host(name.clone(), 0)) else { continue };
+        let Some(known) = names.get(&DnsLookupTarget::Host(name.clone(), 0)) else { continue };
         let (from, subject) =
             (backend.config.address, format!("{}/{}", service.config.name, backend.config.name));
         let unresolved = |reason: &str| Warning::BackendNameUnresolved {
@@ -82,7 +82,7 @@ pub(super) fn find_backends_with_stale_address(
         };
         if moves.insert(key, to).is_none() {
             let change = Change::ServerMoved { dns_name: name.clone(), from, to };
-            findings.backend_updates.push(BackendUpdate { change, unresolved_warning: unresolved("") });
+            findings.backend_updates.push(BackendUpdate { change, unresolved_name_warning: unresolved("") });
         }
     }
 }

@@ -22,7 +22,7 @@ const MIN_ABSENCE_BEFORE_REMOVAL: Duration = Duration::from_secs(9);
 const ROTATING_DNS_MISSES_UNTIL_REMOVAL: u32 = 40;
 /// Some name servers return a rotating subset of a name's addresses. An address that stays missing
 /// for this long counts as removed, regardless of the number of responses.
-const ROUND_ROBIN_REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
+const ROTATING_DNS_REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long to remember that an address disappeared from the DNS responses, or that the responses
 /// rotated.
 const HISTORY_RETENTION: Duration = Duration::from_secs(3600);
@@ -98,7 +98,7 @@ impl DnsResponseHistory {
         let is_rotating =
             self.last_record_rotation_times[0].is_some_and(|at| now.duration_since(at) < HISTORY_RETENTION);
         let may_be_chance = absence.changed_response_count < ROTATING_DNS_MISSES_UNTIL_REMOVAL
-            && absent_for < ROUND_ROBIN_REMOVAL_TIMEOUT;
+            && absent_for < ROTATING_DNS_REMOVAL_TIMEOUT;
         absence.missed_lookup_rounds < MISSED_LOOKUPS_BEFORE_REMOVAL
             || absent_for < MIN_ABSENCE_BEFORE_REMOVAL
             || (is_rotating && may_be_chance && !is_down)

@@ -34,7 +34,7 @@ pub(super) type SrvTargetAddresses = BTreeMap<String, BTreeSet<IpAddr>>;
 
 /// A DNS name that the balancers resolve periodically.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum DnsSource {
+pub(super) enum DnsLookupTarget {
     /// A host name, and the port that its addresses are combined with.
     Host(String, u16),
     /// The name of a set of SRV records.
@@ -43,7 +43,7 @@ pub(super) enum DnsSource {
 
 /// The responses for one DNS name in one refresh round. There is at least one.
 #[derive(Debug, Default)]
-pub(super) struct DnsRoundResponses {
+pub(super) struct DnsResponsesInOneRefresh {
     pub(super) responses: Vec<RecordsByEndpoint>,
     pub(super) srv_target_addresses: SrvTargetAddresses,
 }
@@ -99,21 +99,22 @@ fn describe_timeout(timeout: Duration) -> String {
 ///
 /// # Errors
 /// Fails if any lookup fails, because the responses then do not show that an endpoint is gone.
-pub(super) async fn sample_dns_responses(
-    source: &DnsSource,
+pub(super) async fn repeat_lookup_until_endpoints_stable(
+    source: &DnsLookupTarget,
     in_use: &BTreeSet<SocketAddr>,
     known_targets: &SrvTargetAddresses,
-) -> Result<DnsRoundResponses, String> {
-    let (started, mut samples, mut seen) = (Instant::now(), DnsRoundResponses::default(), BTreeSet::new());
+) -> Result<DnsResponsesInOneRefresh, String> {
+    let (started, mut samples, mut seen) =
+        (Instant::now(), DnsResponsesInOneRefresh::default(), BTreeSet::new());
     loop {
         let records = match source {
-            DnsSource::Host(name, port) => {
+            DnsLookupTarget::Host(name, port) => {
                 let addresses = look_up_host(name).await?;
                 collect_records_by_endpoint(
                     addresses.into_iter().map(|address| (SocketAddr::new(address, *port), 0, 1)),
                 )
             }
-            DnsSource::Srv(name) => {
+            DnsLookupTarget::Srv(name) => {
                 let lookup = look_up_srv(name, known_targets, &mut samples.srv_target_addresses);
                 tokio::time::timeout(SRV_TIMEOUT, lookup)
                     .await

@@ -6,17 +6,19 @@ use komainu_cluster::state::{Change, PoolName, PoolRecord, ServiceState, State, 
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Health, Service};
 
-use super::lookup::{DnsSource, RecordsByEndpoint};
+use super::lookup::{DnsLookupTarget, RecordsByEndpoint};
 use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameState, DnsNameStates, EndpointsInUse};
 
 /// Returns each service that discovers backends through DNS. Each item also holds the `backend_dns`
 /// setting, as text and in parsed form.
-fn services_with_dns_discovery(state: &State) -> impl Iterator<Item = (&ServiceState, &String, DnsSource)> {
+fn services_with_dns_discovery(
+    state: &State,
+) -> impl Iterator<Item = (&ServiceState, &String, DnsLookupTarget)> {
     state.services.iter().filter(|service| !service.is_further).filter_map(|service| {
         let name = service.config.backend_dns.as_ref()?;
         let source = match PoolName::parse(name).ok()? {
-            PoolName::Addresses { host, port } => DnsSource::Host(host.to_owned(), port),
-            PoolName::Srv(name) => DnsSource::Srv(name.to_owned()),
+            PoolName::Addresses { host, port } => DnsLookupTarget::Host(host.to_owned(), port),
+            PoolName::Srv(name) => DnsLookupTarget::Srv(name.to_owned()),
         };
         Some((&**service, name, source))
     })
@@ -47,7 +49,7 @@ pub(super) fn find_changed_dns_pools(
             Ok(records) if records == service.pool_records() => {}
             Ok(records) => findings.backend_updates.push(BackendUpdate {
                 change: Change::PoolResolved { service: service.id, name: name.clone(), records },
-                unresolved_warning: unresolved(String::new()),
+                unresolved_name_warning: unresolved(String::new()),
             }),
             Err(reason) => _ = findings.warnings.insert(unresolved(reason)),
         }
@@ -68,7 +70,7 @@ fn desired_pool_records(
     findings: &mut BackendDnsDiff,
 ) -> Result<Vec<PoolRecord>, String> {
     let mut records =
-        records_in_usable_family(&service.config, known.latest_records.as_ref().map_err(String::clone)?)?;
+        records_of_usable_ip_family(&service.config, known.latest_records.as_ref().map_err(String::clone)?)?;
     let found = records.len();
     for backend in service.configured_backends().filter(|backend| !backend.is_withdrawn_from_dns()) {
         let is_down = service.health(backend) == Health::Down;
@@ -102,7 +104,7 @@ fn desired_pool_records(
 /// Returns the DNS records that have the same address family as the service's VIP. If there are
 /// none, a proxied service uses the other family. The families are never mixed, because a
 /// dual-stack machine would count as two backends.
-fn records_in_usable_family(
+fn records_of_usable_ip_family(
     service: &Service,
     records: &RecordsByEndpoint,
 ) -> Result<Vec<PoolRecord>, String> {

@@ -22,7 +22,8 @@ use tokio::sync::watch;
 
 use super::history::DnsResponseHistory;
 use super::lookup::{
-    DnsSource, RecordsByEndpoint, SrvTargetAddresses, run_with_concurrency_limit, sample_dns_responses,
+    DnsLookupTarget, RecordsByEndpoint, SrvTargetAddresses, repeat_lookup_until_endpoints_stable,
+    run_with_concurrency_limit,
 };
 use super::{address_changes, pools};
 
@@ -30,7 +31,7 @@ use super::{address_changes, pools};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The endpoints that backends use, keyed by the DNS name that they come from.
-pub(super) type EndpointsInUse = BTreeMap<DnsSource, BTreeSet<SocketAddr>>;
+pub(super) type EndpointsInUse = BTreeMap<DnsLookupTarget, BTreeSet<SocketAddr>>;
 
 /// This balancer's lookup results for one DNS name.
 #[derive(Debug)]
@@ -42,7 +43,7 @@ pub(super) struct DnsNameState {
 }
 
 /// The lookup results for each DNS name that is in use.
-pub(super) type DnsNameStates = BTreeMap<DnsSource, DnsNameState>;
+pub(super) type DnsNameStates = BTreeMap<DnsLookupTarget, DnsNameState>;
 
 /// A change that would make the backends match DNS.
 #[derive(Debug)]
@@ -51,7 +52,7 @@ pub(super) struct BackendUpdate {
     /// The warning that a balancer shows if it cannot resolve the DNS name. This node proposes the
     /// backend change only if all live balancers with lower IDs show this warning. Warnings are
     /// compared by code and subject.
-    pub(super) unresolved_warning: Warning,
+    pub(super) unresolved_name_warning: Warning,
 }
 
 /// The outcome of comparing the backends with DNS.
@@ -110,7 +111,7 @@ async fn refresh_dns_names(names: &mut DnsNameStates, in_use: EndpointsInUse) {
     for (source, endpoints) in in_use {
         let targets = names.get(&source).map(|name| name.srv_target_addresses.clone()).unwrap_or_default();
         jobs.push(async move {
-            let samples = sample_dns_responses(&source, &endpoints, &targets).await;
+            let samples = repeat_lookup_until_endpoints_stable(&source, &endpoints, &targets).await;
             (source, (samples, endpoints))
         });
     }
@@ -145,7 +146,7 @@ async fn propose_updates(
             earlier_balancers.push(query_peer_warnings(cluster, member.node.id).await.unwrap_or_default());
         }
     }
-    for BackendUpdate { change, unresolved_warning: when_unresolved } in updates {
+    for BackendUpdate { change, unresolved_name_warning: when_unresolved } in updates {
         let unresolved = (when_unresolved.code().to_owned(), when_unresolved.subject());
         if !earlier_balancers.iter().all(|warnings| warnings.contains(&unresolved)) {
             continue;

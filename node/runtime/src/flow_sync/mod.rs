@@ -27,7 +27,7 @@ use komainu_system::data_path_state::DataPathState;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::sync::watch;
 
-use self::shared::{FlowSyncShared, TableInstallerRequest};
+use self::shared::{FlowSyncSharedState, FlowSyncWaitRequest};
 pub use self::shared::{FlowSyncTotals, flow_sync_address};
 
 /// How long the installer waits for the standbys to acknowledge flow updates. It waits because new
@@ -43,8 +43,8 @@ const REQUEST_QUEUE_LEN: usize = 8;
 /// A handle to the connection synchronisation thread.
 #[derive(Debug)]
 pub struct FlowSync {
-    shared_state: Arc<FlowSyncShared>,
-    request_tx: SyncSender<TableInstallerRequest>,
+    shared_state: Arc<FlowSyncSharedState>,
+    request_tx: SyncSender<FlowSyncWaitRequest>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -71,17 +71,17 @@ impl FlowSync {
         socket.set_nonblocking(true)?;
         let sealer = MessageCipher::new(secret).map_err(std::io::Error::other)?;
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-        let shared = Arc::new(FlowSyncShared {
+        let shared = Arc::new(FlowSyncSharedState {
             wake_fd: wake,
             stop_requested: AtomicBool::new(false),
             peer_statuses: Mutex::default(),
             synced_standbys: Default::default(),
-            fully_received_peer_ids: Default::default(),
+            peers_with_all_flows_received: Default::default(),
             synced_groups: ArcSwap::default(),
             totals: FlowSyncTotals::default(),
         });
-        let (requests, requests_rx): (_, Receiver<TableInstallerRequest>) = sync_channel(REQUEST_QUEUE_LEN);
-        let worker = thread::SyncWorker::new(
+        let (requests, requests_rx): (_, Receiver<FlowSyncWaitRequest>) = sync_channel(REQUEST_QUEUE_LEN);
+        let worker = thread::FlowSyncWorker::new(
             id,
             socket,
             sealer,
@@ -109,7 +109,7 @@ impl FlowSync {
     /// Returns the peers that have sent this node a full copy of their flows. Each copy covers the
     /// VIP groups that the peer forwards, and updates may still be in flight. Never blocks.
     pub fn peers_that_sent_all_flows(&self) -> Vec<NodeId> {
-        load_node_ids(&self.shared_state.fully_received_peer_ids)
+        load_node_ids(&self.shared_state.peers_with_all_flows_received)
     }
 
     /// Returns the groups whose flows this node has received in full, each with its epoch. Never
@@ -127,16 +127,16 @@ impl FlowSync {
     /// at most [`FLUSH_ACK_TIMEOUT`]. The table installer calls this before it changes the forwarding
     /// tables.
     pub fn flush(&self) {
-        self.send_request(TableInstallerRequest::Flush, FLUSH_ACK_TIMEOUT);
+        self.send_request(FlowSyncWaitRequest::Flush, FLUSH_ACK_TIMEOUT);
     }
 
     /// Waits for the import of deferred flows, for at most [`FLOW_IMPORT_TIMEOUT`]. These flows
     /// needed the forwarding tables of Raft log index `index`.
-    pub fn wait_for_imports(&self, index: u64) {
-        self.send_request(|reply| TableInstallerRequest::WaitForImports(index, reply), FLOW_IMPORT_TIMEOUT);
+    pub fn wait_for_deferred_flow_imports(&self, index: u64) {
+        self.send_request(|reply| FlowSyncWaitRequest::WaitForImports(index, reply), FLOW_IMPORT_TIMEOUT);
     }
 
-    fn send_request(&self, request: impl FnOnce(SyncSender<()>) -> TableInstallerRequest, limit: Duration) {
+    fn send_request(&self, request: impl FnOnce(SyncSender<()>) -> FlowSyncWaitRequest, limit: Duration) {
         let (reply, replies) = sync_channel(1);
         if self.request_tx.try_send(request(reply)).is_ok() {
             let _ = self.shared_state.wake_fd.write(1);

@@ -13,7 +13,7 @@ use komainu_cluster::state::MAX_MEMBERS;
 use nix::sys::eventfd::EventFd;
 
 /// Connection synchronisation uses the cluster address, with this offset added to the port.
-pub const OFFSET_FROM_CLUSTER_PORT: u16 = 1;
+pub const FLOW_SYNC_PORT_OFFSET: u16 = 1;
 
 /// Connection synchronisation counters since the daemon started.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ pub struct FlowSyncTotals {
 
 /// The state shared by the synchronisation thread and its handle.
 #[derive(Debug)]
-pub(super) struct FlowSyncShared {
+pub(super) struct FlowSyncSharedState {
     pub(super) wake_fd: EventFd,
     pub(super) stop_requested: AtomicBool,
     pub(super) peer_statuses: Mutex<Vec<PeerStatus>>,
@@ -47,7 +47,7 @@ pub(super) struct FlowSyncShared {
     /// are atomics, because the heartbeat thread reads them and must never wait for a lock.
     pub(super) synced_standbys: [AtomicU64; MAX_MEMBERS],
     /// The IDs of the peers that have sent all their flows to this node. Unused slots hold 0.
-    pub(super) fully_received_peer_ids: [AtomicU64; MAX_MEMBERS],
+    pub(super) peers_with_all_flows_received: [AtomicU64; MAX_MEMBERS],
     /// The groups whose flows this node has received in full. The heartbeat thread reads this too.
     pub(super) synced_groups: ArcSwap<Vec<GroupOwnership>>,
     pub(super) totals: FlowSyncTotals,
@@ -55,7 +55,7 @@ pub(super) struct FlowSyncShared {
 
 /// A request from the thread that installs forwarding tables. That thread waits for the reply.
 #[derive(Debug)]
-pub(super) enum TableInstallerRequest {
+pub(super) enum FlowSyncWaitRequest {
     /// Asks for a reply once every synchronised standby has acknowledged all updates so far.
     Flush(SyncSender<()>),
     /// Asks for a reply once the deferred flows have been imported. These flows needed the
@@ -66,11 +66,11 @@ pub(super) enum TableInstallerRequest {
 /// Returns the connection synchronisation address for a member's cluster address, or `None` if the
 /// cluster port is 0 or 65535.
 pub fn flow_sync_address(member: SocketAddr) -> Option<SocketAddr> {
-    let port = member.port().checked_add(OFFSET_FROM_CLUSTER_PORT).filter(|_| member.port() != 0)?;
+    let port = member.port().checked_add(FLOW_SYNC_PORT_OFFSET).filter(|_| member.port() != 0)?;
     Some(SocketAddr::new(member.ip(), port))
 }
 
-impl FlowSyncShared {
+impl FlowSyncSharedState {
     pub(super) fn wake_fd(&self) -> BorrowedFd<'_> {
         self.wake_fd.as_fd()
     }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use komainu_cluster::encryption::{MessageCipher, MessageKind, ReplayGuard};
 use komainu_cluster::flowsync::{
     AckReport, BATCH_DELAY, Change, DataDatagram, FlowSyncKey, FlowSyncRecord, FlowSyncStateMachine,
-    GroupOwnership, ReceivedChanges, SnatBinding, SyncBarrier, SyncStep, SyncUrgency, URGENT_BATCH_DELAY,
-    ack_report_associated_data, flow_datagram_associated_data,
+    FlowTableUpdateStep, GroupOwnership, ReceivedFlowChanges, SnatBinding, SyncBarrier, SyncUrgency,
+    URGENT_BATCH_DELAY, ack_report_associated_data, flow_datagram_associated_data,
 };
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::time::Instant;
@@ -26,7 +26,7 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use tokio::sync::watch;
 
-use super::shared::{FlowSyncShared, TableInstallerRequest, flow_sync_address};
+use super::shared::{FlowSyncSharedState, FlowSyncWaitRequest, flow_sync_address};
 
 /// The size of the receive buffer, and therefore of the largest datagram.
 const MAX_DATAGRAM_LEN: usize = 2048;
@@ -39,16 +39,16 @@ const MAX_UPDATES_PER_ROUND: usize = 1 << 15;
 /// The longest time between two checks of the leases and the replicated state.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) struct SyncWorker {
+pub(super) struct FlowSyncWorker {
     own_node_id: NodeId,
     socket: UdpSocket,
     encryptor: MessageCipher,
     replay_filter: ReplayGuard,
     data_path_state: Arc<DataPathState>,
     cluster_view_rx: watch::Receiver<Arc<ClusterView>>,
-    shared_state: Arc<FlowSyncShared>,
-    requests_rx: Receiver<TableInstallerRequest>,
-    flow_exchange: FlowSyncStateMachine,
+    shared_state: Arc<FlowSyncSharedState>,
+    requests_rx: Receiver<FlowSyncWaitRequest>,
+    flow_sync_state_machine: FlowSyncStateMachine,
     peer_addresses: BTreeMap<NodeId, SocketAddr>,
     /// The group of each service, by service ID.
     group_by_service: HashMap<u32, GroupId>,
@@ -61,19 +61,19 @@ pub(super) struct SyncWorker {
     last_urgent_update_at: Option<Instant>,
 }
 
-impl SyncWorker {
+impl FlowSyncWorker {
     pub(super) fn new(
         id: NodeId,
         socket: UdpSocket,
         sealer: MessageCipher,
         state: Arc<DataPathState>,
         mut view: watch::Receiver<Arc<ClusterView>>,
-        shared: Arc<FlowSyncShared>,
-        requests_rx: Receiver<TableInstallerRequest>,
-    ) -> SyncWorker {
+        shared: Arc<FlowSyncSharedState>,
+        requests_rx: Receiver<FlowSyncWaitRequest>,
+    ) -> FlowSyncWorker {
         let exchange = FlowSyncStateMachine::new(id, sealer.session_id());
         view.mark_changed();
-        SyncWorker {
+        FlowSyncWorker {
             own_node_id: id,
             socket,
             encryptor: sealer,
@@ -82,7 +82,7 @@ impl SyncWorker {
             cluster_view_rx: view,
             shared_state: shared,
             requests_rx,
-            flow_exchange: exchange,
+            flow_sync_state_machine: exchange,
             peer_addresses: BTreeMap::new(),
             group_by_service: HashMap::new(),
             owned_groups: Vec::new(),
@@ -113,13 +113,14 @@ impl SyncWorker {
         self.update_owned_groups(now);
         let mut more = self.receive(buffer, now);
         self.collect_local_flow_updates(lane, now);
-        self.flow_exchange.set_installed_tables_log_index(self.data_path_state.installed_raft_log_index());
+        self.flow_sync_state_machine
+            .set_installed_tables_log_index(self.data_path_state.installed_raft_log_index());
         self.handle_requests(now);
         more |= self.dump_flows(lane);
         more |= self.apply_peer_updates(lane, now);
-        self.flow_exchange.handle_timeout(now);
+        self.flow_sync_state_machine.handle_timeout(now);
         self.transmit(now);
-        let exchange = &self.flow_exchange;
+        let exchange = &self.flow_sync_state_machine;
         self.requests_awaiting_standby_acks.retain(|(moment, reply)| {
             let past = exchange.is_barrier_reached(moment);
             if past {
@@ -127,17 +128,17 @@ impl SyncWorker {
             }
             !past
         });
-        let peers = self.flow_exchange.peer_statuses(now);
+        let peers = self.flow_sync_state_machine.peer_statuses(now);
         store_node_ids(
             &self.shared_state.synced_standbys,
             peers.iter().filter(|p| p.caught_up).map(|p| p.node),
         );
         store_node_ids(
-            &self.shared_state.fully_received_peer_ids,
-            self.flow_exchange.fully_synced_source_peers(),
+            &self.shared_state.peers_with_all_flows_received,
+            self.flow_sync_state_machine.fully_synced_source_peers(),
         );
         *self.shared_state.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner) = peers;
-        if !self.flow_exchange.groups_with_synced_flows().eq(self
+        if !self.flow_sync_state_machine.groups_with_synced_flows().eq(self
             .shared_state
             .synced_groups
             .load()
@@ -146,7 +147,7 @@ impl SyncWorker {
         {
             self.shared_state
                 .synced_groups
-                .store(Arc::new(self.flow_exchange.groups_with_synced_flows().collect()));
+                .store(Arc::new(self.flow_sync_state_machine.groups_with_synced_flows().collect()));
         }
         more
     }
@@ -160,10 +161,10 @@ impl SyncWorker {
             .filter(|m| m.node.role == Role::Balancer && m.node.id != self.own_node_id);
         self.peer_addresses =
             others.filter_map(|m| Some((m.node.id, flow_sync_address(m.node.address)?))).collect();
-        self.flow_exchange.set_peers(self.peer_addresses.keys().copied(), now);
+        self.flow_sync_state_machine.set_peers(self.peer_addresses.keys().copied(), now);
         self.group_by_service = view.state.services_for_data_path().map(|s| (s.id.0, s.group)).collect();
         let active = view.state.groups.iter().filter(|g| g.config.all_active);
-        self.flow_exchange.set_all_active_groups(active.map(|g| g.id));
+        self.flow_sync_state_machine.set_active_active_groups(active.map(|g| g.id));
     }
 
     /// Updates the list of groups for which this node holds a forwarding lease.
@@ -172,7 +173,7 @@ impl SyncWorker {
         let mine = leases.iter().filter(|l| l.forward_until.0 > now.0);
         self.owned_groups =
             mine.map(|l| GroupOwnership { group: l.group, ownership_epoch: l.ownership_epoch }).collect();
-        self.flow_exchange.set_owned_groups(self.owned_groups.clone());
+        self.flow_sync_state_machine.set_owned_groups(self.owned_groups.clone());
     }
 
     fn receive(&mut self, buffer: &mut [u8], now: Instant) -> bool {
@@ -208,7 +209,11 @@ impl SyncWorker {
             Ok(opened) if opened.kind == MessageKind::Flows => {
                 match DataDatagram::decode(&opened.plaintext) {
                     Ok(data) => {
-                        self.flow_exchange.handle_data_datagram(opened.sender_session_id, data, now);
+                        self.flow_sync_state_machine.handle_data_datagram(
+                            opened.sender_session_id,
+                            data,
+                            now,
+                        );
                         true
                     }
                     Err(_) => false,
@@ -216,7 +221,7 @@ impl SyncWorker {
             }
             Ok(opened) => match AckReport::decode(&opened.plaintext) {
                 Ok(report) => {
-                    self.flow_exchange.handle_ack_report(
+                    self.flow_sync_state_machine.handle_ack_report(
                         opened.sender_session_id,
                         opened.nonce_counter,
                         report,
@@ -243,7 +248,7 @@ impl SyncWorker {
         lane.updates().take_updates(MAX_UPDATES_PER_ROUND, &mut self.flow_updates);
         // Take the flow updates first, and read the revision of the forwarding tables afterwards.
         // The revision is then at least as new as the tables that produced the updates.
-        self.flow_exchange
+        self.flow_sync_state_machine
             .set_outgoing_tables_log_index(self.data_path_state.data_path().installed_plan_revision());
         if !self.flow_updates.is_empty() {
             self.last_update_at = Some(now);
@@ -258,11 +263,11 @@ impl SyncWorker {
             if urgency == SyncUrgency::Urgent {
                 self.last_urgent_update_at = Some(now);
             }
-            let change = to_flow_change(update);
+            let change = to_flow_sync_change(update);
             let group = self.group_by_service.get(&update.service());
             // Send only the flows of groups that this node forwards.
             if group.is_some_and(|group| self.owned_groups.iter().any(|o| o.group == *group)) {
-                self.flow_exchange.push_change(change, urgency);
+                self.flow_sync_state_machine.push_change(change, urgency);
             }
         }
         if lost {
@@ -270,18 +275,18 @@ impl SyncWorker {
                 "the connection synchronisation queue overflowed; resending all tracked connections \
              to the standbys"
             );
-            self.flow_exchange.restart_full_sync();
+            self.flow_sync_state_machine.restart_full_sync();
         }
     }
 
     fn handle_requests(&mut self, now: Instant) {
         while let Ok(request) = self.requests_rx.try_recv() {
             match request {
-                TableInstallerRequest::Flush(reply) => {
-                    self.requests_awaiting_standby_acks.push((self.flow_exchange.create_barrier(), reply))
-                }
-                TableInstallerRequest::WaitForImports(index, reply) => {
-                    self.flow_exchange.set_installed_tables_log_index(index);
+                FlowSyncWaitRequest::Flush(reply) => self
+                    .requests_awaiting_standby_acks
+                    .push((self.flow_sync_state_machine.create_barrier(), reply)),
+                FlowSyncWaitRequest::WaitForImports(index, reply) => {
+                    self.flow_sync_state_machine.set_installed_tables_log_index(index);
                     let state = Arc::clone(&self.data_path_state);
                     if let Some(lane) = state.data_path().flow_sync() {
                         while self.apply_peer_updates(lane, now) {}
@@ -296,14 +301,14 @@ impl SyncWorker {
     /// chunks may be pending.
     fn dump_flows(&mut self, lane: &dyn FlowSynchronisation) -> bool {
         for _ in 0..MAX_BATCH_SIZE {
-            let Some(dump) = self.flow_exchange.next_dump_request() else { return false };
+            let Some(dump) = self.flow_sync_state_machine.next_dump_request() else { return false };
             let groups: Arc<[u32]> = dump.groups.iter().map(|g| g.0).collect();
             // If the data path does not respond, try again after the next sleep.
             let Some((records, next)) = lane.export_flows(groups, dump.flow_table_start_slot) else {
                 return false;
             };
-            let changes = records.iter().map(|record| to_flow_change(&FlowUpdate::Tracked(*record)));
-            self.flow_exchange.queue_dump_batch(&dump, changes, next);
+            let changes = records.iter().map(|record| to_flow_sync_change(&FlowUpdate::Tracked(*record)));
+            self.flow_sync_state_machine.queue_dump_batch(&dump, changes, next);
         }
         true
     }
@@ -319,29 +324,32 @@ impl SyncWorker {
                     owned.iter().any(|o| o.group == t.group && o.ownership_epoch < t.ownership_epoch)
                 })
             };
-            let Some(work) = self.flow_exchange.poll_received_changes(blocked) else { return false };
+            let Some(work) = self.flow_sync_state_machine.poll_received_changes(blocked) else {
+                return false;
+            };
             if !self.apply_received_changes(lane, &work) {
                 return false;
             }
-            self.flow_exchange.mark_changes_applied(work.peer, now);
+            self.flow_sync_state_machine.mark_changes_applied(work.peer, now);
         }
         true
     }
 
-    fn apply_received_changes(&self, lane: &dyn FlowSynchronisation, work: &ReceivedChanges) -> bool {
+    fn apply_received_changes(&self, lane: &dyn FlowSynchronisation, work: &ReceivedFlowChanges) -> bool {
         let totals = &self.shared_state.totals;
         for step in &work.steps_to_apply {
             match step {
-                SyncStep::ApplyChanges(changes) => {
+                FlowTableUpdateStep::ApplyChanges(changes) => {
                     let stale = |change: &Change| {
                         let group = self.group_by_service.get(&change.service().0);
                         group.is_some_and(|group| work.stale_groups.contains(group))
                     };
                     for some in changes.chunks(MAX_FLOW_UPDATES_PER_BATCH) {
                         let some = some.iter().filter(|c| work.stale_groups.is_empty() || !stale(c));
-                        let Some(adopted) =
-                            lane.import_flow_updates(some.map(to_flow_update).collect(), work.full_sync_tag)
-                        else {
+                        let Some(adopted) = lane.import_flow_updates(
+                            some.map(to_data_path_flow_update).collect(),
+                            work.full_sync_tag,
+                        ) else {
                             return false;
                         };
                         totals.imported_flows.fetch_add(adopted.applied.into(), Ordering::Relaxed);
@@ -351,7 +359,7 @@ impl SyncWorker {
                             .fetch_add(adopted.dropped_table_full.into(), Ordering::Relaxed);
                     }
                 }
-                SyncStep::RemoveStaleFlows(groups) => {
+                FlowTableUpdateStep::RemoveStaleFlows(groups) => {
                     let groups: Arc<[u32]> = groups.iter().map(|g| g.0).collect();
                     let mut from = 0;
                     loop {
@@ -368,7 +376,7 @@ impl SyncWorker {
     }
 
     fn transmit(&mut self, now: Instant) {
-        while let Some(transmit) = self.flow_exchange.poll_transmit(now) {
+        while let Some(transmit) = self.flow_sync_state_machine.poll_transmit(now) {
             let Some(address) = self.peer_addresses.get(&transmit.to) else { continue };
             let sealed =
                 self.encryptor.encrypt(transmit.kind, &transmit.associated_data, &transmit.plaintext);
@@ -386,7 +394,7 @@ impl SyncWorker {
         }
         let now = boottime_now();
         let mut wait = POLL_INTERVAL;
-        if let Some(deadline) = self.flow_exchange.next_deadline() {
+        if let Some(deadline) = self.flow_sync_state_machine.next_deadline() {
             wait = wait.min(deadline.duration_since(now));
         }
         let left = |since: Option<Instant>, gather| {
@@ -430,7 +438,7 @@ fn boottime_now() -> Instant {
 }
 
 /// Converts a flow update of the data path into the cluster layer's type.
-fn to_flow_change(update: &FlowUpdate) -> Change {
+fn to_flow_sync_change(update: &FlowUpdate) -> Change {
     let name = |n: &FlowKey| FlowSyncKey { service: ServiceId(n.service), port: n.port, client: n.client };
     match update {
         FlowUpdate::Tracked(r) | FlowUpdate::TrackedUrgent(r) => Change::Upsert(FlowSyncRecord {
@@ -450,7 +458,7 @@ fn to_flow_change(update: &FlowUpdate) -> Change {
 }
 
 /// Converts a flow change of the cluster layer into the data path's type.
-fn to_flow_update(change: &Change) -> FlowUpdate {
+fn to_data_path_flow_update(change: &Change) -> FlowUpdate {
     let name = |n: &FlowSyncKey| FlowKey { service: n.service.0, port: n.port, client: n.client };
     match change {
         Change::Upsert(r) => FlowUpdate::Tracked(FlowRecord {

@@ -50,7 +50,7 @@ impl UnreachableProxies {
     pub(super) fn remove_from_maglev_tables(&self, plan: &mut ForwardingPlan, state: &State) {
         let Some(own_node) = self.own_node else { return };
         let listeners: BTreeMap<u32, &ServiceState> =
-            listeners_of_routed_groups(state).map(|l| (l.id.0, l)).collect();
+            listeners_of_route_announced_groups(state).map(|l| (l.id.0, l)).collect();
         for service in &mut plan.services {
             let Some(listener) = listeners.get(&service.id) else { continue };
             let address_of = |node: NodeId| listener_proxy_address(listener, node);
@@ -93,7 +93,7 @@ fn exclude_proxies_from_maglev_table(
 
 /// Returns the listeners of the VIP groups with `announce = "route"`. For all other groups, the
 /// balancers share a network.
-fn listeners_of_routed_groups(state: &State) -> impl Iterator<Item = &ServiceState> {
+fn listeners_of_route_announced_groups(state: &State) -> impl Iterator<Item = &ServiceState> {
     let listeners = state.listeners.iter().map(Arc::as_ref);
     listeners.filter(move |l| state.group(l.group).is_some_and(|g| g.config.announce == Announce::Route))
 }
@@ -122,7 +122,7 @@ fn find_proxies_without_backends(
                 let readiness = view.readiness(node, group.id);
                 readiness.is_none_or(|r| r.unready_signals.contains(ReadinessSignal::Backends))
             } else {
-                let failures = view.readiness_failures_if_peer_better(node, group.id);
+                let failures = view.failing_signals_if_peer_readier(node, group.id);
                 failures.is_some_and(|signals| signals.contains(ReadinessSignal::Backends))
             };
             if lacks_backends {
@@ -184,7 +184,7 @@ pub async fn run_proxy_probe_loop(
         let (state, me) = (&view.state, view.node.id);
         // Probing the proxies of one listener is enough, because all proxy addresses are on the
         // same network.
-        let Some(listener) = listeners_of_routed_groups(state).next() else { continue };
+        let Some(listener) = listeners_of_route_announced_groups(state).next() else { continue };
         let mut excluded = UnreachableProxies::clone(&data_path.unreachable_proxies.load());
         excluded.own_node = Some(me);
         let proxies_reaching_no_backend =

@@ -76,7 +76,7 @@ struct InstallerFixture {
     data_path: Arc<RecordingDataPath>,
     adapter: Arc<DataPathAdapter>,
     installer: ForwardingTableInstaller,
-    install_status_rx: mpsc::Receiver<InstallStatus>,
+    install_status_rx: mpsc::Receiver<ForwardingTableInstallStatus>,
     cluster_state: State,
 }
 
@@ -240,7 +240,10 @@ fn rejected_plan_keeps_the_index_and_is_retried() {
     assert_eq!(fixture.adapter.installed_tables_log_index(), good);
     *fixture.data_path.rejection_reason.lock().unwrap() = None;
     fixture.wait_for_installed_raft_index(bad);
-    assert_eq!(fixture.install_status_rx.recv_timeout(TEST_TIMEOUT).unwrap(), InstallStatus::default());
+    assert_eq!(
+        fixture.install_status_rx.recv_timeout(TEST_TIMEOUT).unwrap(),
+        ForwardingTableInstallStatus::default()
+    );
     assert_eq!(fixture.installed_revisions(), [good, bad]);
 }
 

@@ -20,7 +20,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Keeps the data path informed of the groups whose addresses are moving to another owner. Never
 /// returns.
-pub async fn track_outgoing_address_moves(path: Arc<DataPathAdapter>, cluster: ClusterHandle) {
+pub async fn track_outgoing_vip_moves(path: Arc<DataPathAdapter>, cluster: ClusterHandle) {
     // A new owner confirms when it has received a VIP group's addresses. This map holds the latest
     // confirmed epoch of each group.
     let mut arrived: BTreeMap<GroupId, u64> = BTreeMap::new();
@@ -32,10 +32,10 @@ pub async fn track_outgoing_address_moves(path: Arc<DataPathAdapter>, cluster: C
         owners.sort_unstable();
         owners.dedup();
         for owner in owners {
-            let answer = query_address_moves(&cluster, owner).await;
+            let answer = query_vip_move_progress(&cluster, owner).await;
             let of_owner = moving.iter().filter(|(_, _, of)| *of == Some(owner));
             for (group, epoch, _) in of_owner {
-                if has_move_completed(answer.as_ref(), *group, *epoch) {
+                if has_vip_move_completed(answer.as_ref(), *group, *epoch) {
                     arrived.insert(*group, *epoch);
                 }
             }
@@ -62,7 +62,7 @@ fn groups_moving_to_new_owner(
 
 /// Queries an owner for the progress of its address moves. Returns `None` if the owner is
 /// unreachable.
-pub async fn query_address_moves(cluster: &ClusterHandle, owner: NodeId) -> Option<Answer> {
+pub async fn query_vip_move_progress(cluster: &ClusterHandle, owner: NodeId) -> Option<Answer> {
     let request = NodeQuery { query: Some(Query::Moves(MovesQuery {})) }.encode_to_vec().into();
     let answer = tokio::time::timeout(QUERY_TIMEOUT, cluster.query_node(owner, request)).await;
     NodeAnswer::decode(answer.ok()?.ok()?).ok()?.answer
@@ -71,7 +71,7 @@ pub async fn query_address_moves(cluster: &ClusterHandle, owner: NodeId) -> Opti
 /// Returns whether the new owner confirms that it received the VIP group's addresses in `epoch` or
 /// later. The move also counts as complete if the owner rejects the query. Such an owner has no
 /// hook or runs an older release.
-pub fn has_move_completed(answer: Option<&Answer>, group: GroupId, epoch: u64) -> bool {
+pub fn has_vip_move_completed(answer: Option<&Answer>, group: GroupId, epoch: u64) -> bool {
     match answer {
         Some(Answer::Moves(answer)) => {
             answer.moves.iter().any(|m| m.group == group.0 && m.epoch >= epoch && m.here)
@@ -102,7 +102,7 @@ mod tests {
             (Some(Answer::Refused("this version does not know the question".to_owned())), true),
             (None, false),
         ] {
-            assert_eq!(has_move_completed(answer.as_ref(), GroupId(1), 3), arrived, "{answer:?}");
+            assert_eq!(has_vip_move_completed(answer.as_ref(), GroupId(1), 3), arrived, "{answer:?}");
         }
     }
 }

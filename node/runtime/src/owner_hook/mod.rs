@@ -27,22 +27,22 @@ use komainu_view::node_names::node_name;
 use schedule::AddressMoveProgress;
 
 /// The duration after which `status` reports an address move by the owner hook as slow.
-const SLOW_MOVE_THRESHOLD: Duration = Duration::from_secs(15);
+const SLOW_VIP_MOVE_THRESHOLD: Duration = Duration::from_secs(15);
 
 /// Tracks the owner hook's progress in moving VIP group addresses to this node. It also records
 /// whether the network is routed.
 #[derive(Debug, Default)]
-pub struct AddressMoveTracker {
+pub struct OwnerHookProgressTracker {
     is_routed_network: bool,
     has_hook: bool,
     move_progress: Mutex<Vec<AddressMoveProgress>>,
 }
 
-impl AddressMoveTracker {
+impl OwnerHookProgressTracker {
     /// Creates the tracker from the node file's settings.
     pub fn new(config: &NodeConfig) -> Self {
         let routed = config.service_network.as_ref().is_some_and(|s| s.fabric_type == Fabric::Routed);
-        AddressMoveTracker {
+        OwnerHookProgressTracker {
             is_routed_network: routed,
             has_hook: config.owner_hook.is_some(),
             move_progress: Mutex::default(),
@@ -63,7 +63,7 @@ impl AddressMoveTracker {
 
     /// Returns the response to a former owner's query: the progress of the address moves. Returns
     /// `None` if this node has no owner hook.
-    pub fn move_progress_response(&self) -> Option<MovesAnswer> {
+    pub fn vip_move_progress_response(&self) -> Option<MovesAnswer> {
         let as_sent = |p: &AddressMoveProgress| GroupMove {
             group: p.owned_group.group.0,
             epoch: p.owned_group.ownership_epoch,
@@ -75,10 +75,10 @@ impl AddressMoveTracker {
     /// Returns a warning for each owned group whose addresses are not confirmed to be on this node.
     pub fn warnings(&self, view: &ClusterView) -> Vec<Warning> {
         let me = node_name(view, view.node.id);
-        self.lock().iter().filter_map(|progress| address_move_warning(progress, &me)).collect()
+        self.lock().iter().filter_map(|progress| vip_move_warning(progress, &me)).collect()
     }
 
-    fn set_move_progress(&self, moves: Vec<AddressMoveProgress>) {
+    fn set_vip_move_progress(&self, moves: Vec<AddressMoveProgress>) {
         *self.lock() = moves;
     }
 
@@ -87,7 +87,7 @@ impl AddressMoveTracker {
     }
 }
 
-fn address_move_warning(progress: &AddressMoveProgress, me: &str) -> Option<Warning> {
+fn vip_move_warning(progress: &AddressMoveProgress, me: &str) -> Option<Warning> {
     let AddressMoveProgress {
         owned_group: owned,
         is_confirmed: here,
@@ -101,7 +101,7 @@ fn address_move_warning(progress: &AddressMoveProgress, me: &str) -> Option<Warn
     Some(match (here, failures) {
         (true, 0) => return None,
         (true, _) => Warning::OwnerHookUnconfirmed { group, node, reason, failures },
-        (false, 0) if since.elapsed() < SLOW_MOVE_THRESHOLD => {
+        (false, 0) if since.elapsed() < SLOW_VIP_MOVE_THRESHOLD => {
             Warning::AddressesMoving { group, node, seconds }
         }
         (false, 0) => Warning::OwnerHookSlow { group, node, seconds },
@@ -130,7 +130,7 @@ mod tests {
         let now = Instant::now();
         schedule.set_owned_groups(vec![owned.clone()], now);
         let warning = |schedule: &OwnerHookSchedule| {
-            schedule.address_move_progress().find_map(|p| address_move_warning(p, "lb1"))
+            schedule.vip_move_progress_of_groups().find_map(|p| vip_move_warning(p, "lb1"))
         };
         assert_eq!(warning(&schedule).unwrap().code(), "addresses_moving");
         schedule.start_due_runs(now);

@@ -12,7 +12,7 @@ use komainu_system::program;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::AddressMoveTracker;
+use super::OwnerHookProgressTracker;
 use super::schedule::{OwnedGroup, OwnerHookSchedule};
 
 /// The interval between lease checks. It is small compared with an address move, which takes a
@@ -20,7 +20,11 @@ use super::schedule::{OwnedGroup, OwnerHookSchedule};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the owner hook whenever it is due. Never returns.
-pub async fn run_owner_hook_loop(hook: OwnerHook, delivery: Arc<AddressMoveTracker>, cluster: ClusterHandle) {
+pub async fn run_owner_hook_loop(
+    hook: OwnerHook,
+    delivery: Arc<OwnerHookProgressTracker>,
+    cluster: ClusterHandle,
+) {
     let mut schedule = OwnerHookSchedule::new(hook.interval);
     let mut runs = JoinSet::new();
     let mut running: BTreeMap<GroupId, (OwnedGroup, AbortHandle)> = BTreeMap::new();
@@ -50,7 +54,7 @@ pub async fn run_owner_hook_loop(hook: OwnerHook, delivery: Arc<AddressMoveTrack
             });
             running.insert(owned.group, (owned, run));
         }
-        delivery.set_move_progress(schedule.address_move_progress().cloned().collect());
+        delivery.set_vip_move_progress(schedule.vip_move_progress_of_groups().cloned().collect());
     }
 }
 

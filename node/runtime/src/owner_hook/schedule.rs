@@ -138,7 +138,7 @@ impl OwnerHookSchedule {
     }
 
     /// Returns the progress of the address moves for all owned groups.
-    pub fn address_move_progress(&self) -> impl Iterator<Item = &AddressMoveProgress> {
+    pub fn vip_move_progress_of_groups(&self) -> impl Iterator<Item = &AddressMoveProgress> {
         self.groups.values()
     }
 }

@@ -21,7 +21,7 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::GroupId;
 use komainu_view::node_names::node_name;
 
-pub use self::signals::ReadinessSources;
+pub use self::signals::ReadinessSignalSources;
 pub use self::tracked::{TrackedCheckResult, TrackedChecks};
 pub use self::warnings::{FailedTrials, add_backend_warnings};
 use crate::networks::LocalSubnets;
@@ -31,7 +31,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// This node pauses after it measures its readiness. The pause lasts at least this factor times the
 /// duration of the measurement. Even a very large configuration therefore uses at most a twentieth
 /// of a CPU.
-const PAUSE_AFTER_MEASUREMENT_FACTOR: u32 = 19;
+const PAUSE_TO_MEASUREMENT_TIME_RATIO: u32 = 19;
 /// The longest pause between readiness measurements.
 const MAX_MEASUREMENT_PAUSE: Duration = Duration::from_millis(400);
 
@@ -46,12 +46,12 @@ struct GroupReadinessState {
     /// The log index of the latest switchover that made this node the owner.
     last_switchover: Option<u64>,
     /// The number of reconfigurations of the routing daemon at the previous measurement.
-    routing_reconfigurations: u64,
+    routing_daemon_reconfiguration_count: u64,
 }
 
 /// Reports this node's readiness whenever it changes. Also withdraws an `all_active` group's routes
 /// if other balancers serve the group better. Never returns, and is cancel-safe.
-pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterHandle) {
+pub async fn run_readiness_reporter(sources: ReadinessSignalSources, cluster: ClusterHandle) {
     let mut histories: BTreeMap<GroupId, GroupReadinessState> = BTreeMap::new();
     let mut reported: Option<Arc<Readiness>> = None;
     loop {
@@ -82,7 +82,7 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
             }
             cluster.set_readiness(Arc::clone(reported.insert(Arc::new(readiness))));
         }
-        let pause = BootTime::now().since(began) * PAUSE_AFTER_MEASUREMENT_FACTOR;
+        let pause = BootTime::now().since(began) * PAUSE_TO_MEASUREMENT_TIME_RATIO;
         // End the pause early when the health of a tracked check changes, so that the VIP group can
         // move at once.
         let health_change = sources.tracked_checks.wait_for_health_change();
@@ -94,7 +94,7 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
 impl GroupReadinessState {
     fn reassess_readiness(
         &mut self,
-        sources: &ReadinessSources,
+        sources: &ReadinessSignalSources,
         view: &ClusterView,
         group: &GroupState,
         subnets: &LocalSubnets,
@@ -123,7 +123,9 @@ impl GroupReadinessState {
             }
         }
         let reconfigurations = sources.routing_monitor.reconfigurations();
-        if std::mem::replace(&mut self.routing_reconfigurations, reconfigurations) != reconfigurations {
+        if std::mem::replace(&mut self.routing_daemon_reconfiguration_count, reconfigurations)
+            != reconfigurations
+        {
             self.readiness_tracker.end_backoff_for_retry(ReadinessSignal::RouteIpv4, now);
             self.readiness_tracker.end_backoff_for_retry(ReadinessSignal::RouteIpv6, now);
         }
@@ -134,7 +136,7 @@ impl GroupReadinessState {
         }
         let mut readiness = self.readiness_tracker.update_readiness(
             tenure,
-            &sources.measure_group_signals(view, group, subnets),
+            &sources.measure_group_readiness_signals(view, group, subnets),
             now,
         );
         if group.config.all_active {

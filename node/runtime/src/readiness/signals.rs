@@ -16,7 +16,7 @@ use super::tracked::TrackedChecks;
 use super::warnings::FailedTrials;
 use crate::installer::DataPathAdapter;
 use crate::networks::LocalSubnets;
-use crate::owner_hook::AddressMoveTracker;
+use crate::owner_hook::OwnerHookProgressTracker;
 use crate::routing::monitor::{self, AnnouncementState, RoutingMonitor, SESSION_DOWN_GRACE_PERIOD};
 
 /// How long HAProxy may be down before the owner reports itself as not ready. This period starts
@@ -29,7 +29,7 @@ const ROUTE_EXPORT_GRACE_PERIOD: Duration = Duration::from_secs(4);
 const OWNER_HOOK_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The components whose state determines this node's readiness.
-pub struct ReadinessSources {
+pub struct ReadinessSignalSources {
     /// The data path and its VIP routes.
     pub data_path: Arc<DataPathAdapter>,
     /// The health checks of the backends.
@@ -41,14 +41,14 @@ pub struct ReadinessSources {
     /// The status of the routing daemon.
     pub routing_monitor: Arc<RoutingMonitor>,
     /// The progress of the owner hook.
-    pub owner_hook_progress: Arc<AddressMoveTracker>,
+    pub owner_hook_progress: Arc<OwnerHookProgressTracker>,
     /// Receives the warnings about the groups that this node failed to serve.
     pub failed_trials: Arc<FailedTrials>,
 }
 
-impl ReadinessSources {
+impl ReadinessSignalSources {
     /// Measures every readiness signal that applies to `group`.
-    pub(super) fn measure_group_signals(
+    pub(super) fn measure_group_readiness_signals(
         &self,
         view: &ClusterView,
         group: &GroupState,
@@ -66,8 +66,8 @@ impl ReadinessSources {
             self.measure_backend_reachability(&services),
             self.tracked_checks.count_failing_checks(group),
         ];
-        measurements.extend(self.measure_proxy(view, &services));
-        measurements.extend(self.measure_owner_hook(group, &services));
+        measurements.extend(self.measure_proxy_readiness(view, &services));
+        measurements.extend(self.measure_owner_hook_readiness(group, &services));
         if group.config.announce == Announce::Route {
             measurements.extend(
                 [true, false]
@@ -80,7 +80,7 @@ impl ReadinessSources {
             let mut local_vips = group.config.vips.iter().chain(&group.config.inside_vips);
             let is_local_vip_outside = local_vips.any(|vip| !subnets.contains(*vip));
             let outside =
-                count_affected_services(&services, |s| subnets.is_vip_outside_subnets(s.config.vip))
+                count_matching_services(&services, |s| subnets.is_vip_outside_subnets(s.config.vip))
                     + if is_local_vip_outside { local_programs } else { 0 };
             measurements.push(ReadinessMeasurement::with_failing_services(ReadinessSignal::Network, outside));
         }
@@ -105,8 +105,12 @@ impl ReadinessSources {
         measured
     }
 
-    fn measure_proxy(&self, view: &ClusterView, services: &[&ServiceState]) -> Option<ReadinessMeasurement> {
-        let proxied = count_affected_services(services, |s| s.config.mode.is_proxied());
+    fn measure_proxy_readiness(
+        &self,
+        view: &ClusterView,
+        services: &[&ServiceState],
+    ) -> Option<ReadinessMeasurement> {
+        let proxied = count_matching_services(services, |s| s.config.mode.is_proxied());
         // All proxied services fail if the data path cannot deliver local traffic, because clients
         // reach the proxy through the TUN device.
         if proxied > 0 && self.data_path.data_path().local_traffic_error().is_some() {
@@ -128,7 +132,7 @@ impl ReadinessSources {
 
     /// Measures the readiness signal of the owner hook. Hook failures are ignored once the
     /// addresses have moved, because clients are still served.
-    fn measure_owner_hook(
+    fn measure_owner_hook_readiness(
         &self,
         group: &GroupState,
         services: &[&ServiceState],
@@ -138,13 +142,13 @@ impl ReadinessSources {
             .move_progress()
             .into_iter()
             .find(|p| p.owned_group.group == group.id && !p.is_confirmed)?;
-        let affected = count_affected_services(services, |_| true).max(1);
+        let affected = count_matching_services(services, |_| true).max(1);
         Some(
             match progress.consecutive_hook_failures > 0
                 && progress.owner_since.elapsed() >= OWNER_HOOK_FAILURE_GRACE_PERIOD
             {
                 true => ReadinessMeasurement {
-                    visible_only_to_owner: true,
+                    only_owner_can_detect_failure: true,
                     ..ReadinessMeasurement::with_failing_services(ReadinessSignal::OwnerHook, affected)
                 },
                 false => ReadinessMeasurement::with_uncertain_services(ReadinessSignal::OwnerHook, affected),
@@ -161,7 +165,7 @@ impl ReadinessSources {
     ) -> Option<ReadinessMeasurement> {
         group.config.vips.iter().find(|vip| vip.is_ipv4() == ipv4)?;
         let signal = if ipv4 { ReadinessSignal::RouteIpv4 } else { ReadinessSignal::RouteIpv6 };
-        let affected = count_affected_services(services, |s| s.config.vip.is_ipv4() == ipv4).max(1);
+        let affected = count_matching_services(services, |s| s.config.vip.is_ipv4() == ipv4).max(1);
         let failing = ReadinessMeasurement::with_failing_services(signal, affected);
         let rejected = self.data_path.vip_routes().and_then(|routes| routes.route_failure());
         let is_rejected =
@@ -177,7 +181,7 @@ impl ReadinessSources {
             AnnouncementState::Working | AnnouncementState::NotExported => {
                 monitor::should_have_vip_routes(view, group).then_some(ReadinessMeasurement {
                     grace_period: ROUTE_EXPORT_GRACE_PERIOD,
-                    visible_only_to_owner: true,
+                    only_owner_can_detect_failure: true,
                     ..failing
                 })
             }
@@ -185,6 +189,6 @@ impl ReadinessSources {
     }
 }
 
-fn count_affected_services(services: &[&ServiceState], is_affected: impl Fn(&ServiceState) -> bool) -> u32 {
+fn count_matching_services(services: &[&ServiceState], is_affected: impl Fn(&ServiceState) -> bool) -> u32 {
     services.iter().filter(|service| is_affected(service)).count() as u32
 }

@@ -44,7 +44,7 @@ pub struct TrackedCheckResult {
     /// The health state after applying `rise` and `fall`.
     pub health: Health,
     /// Whether the check has no health state yet, or its latest result contradicts that state.
-    pub is_uncertain: bool,
+    pub is_health_unsettled: bool,
     /// The description of the latest result.
     pub reason: String,
 }
@@ -111,10 +111,10 @@ impl TrackedChecks {
 
     /// Returns the state of every tracked check in `state`.
     pub fn results(&self, state: &State) -> Vec<TrackedCheckResult> {
-        state.groups.iter().flat_map(|group| self.group_results(group)).collect()
+        state.groups.iter().flat_map(|group| self.check_results_for_group(group)).collect()
     }
 
-    fn group_results(&self, group: &GroupState) -> Vec<TrackedCheckResult> {
+    fn check_results_for_group(&self, group: &GroupState) -> Vec<TrackedCheckResult> {
         let results = group.config.track.iter().map(|tracked| {
             let name = tracked.effective_name();
             let id = self.find_check_id(group.id, &name);
@@ -123,12 +123,12 @@ impl TrackedChecks {
                 Some(status) => (status.health, status.reason),
                 None => (Health::Unknown, "not checked yet".to_owned()),
             };
-            let is_uncertain = match health {
+            let is_health_unsettled = match health {
                 Health::Up => streak.consecutive_failures > 0,
                 Health::Down => streak.consecutive_passes > 0,
                 Health::Unknown => true,
             };
-            TrackedCheckResult { group: group.id, name, health, is_uncertain, reason }
+            TrackedCheckResult { group: group.id, name, health, is_health_unsettled, reason }
         });
         results.collect()
     }
@@ -136,8 +136,8 @@ impl TrackedChecks {
     /// Measures the readiness signal `track`, in which each check counts once.
     pub(super) fn count_failing_checks(&self, group: &GroupState) -> ReadinessMeasurement {
         let mut measured = ReadinessMeasurement::with_failing_services(ReadinessSignal::Track, 0);
-        for result in self.group_results(group) {
-            if result.is_uncertain {
+        for result in self.check_results_for_group(group) {
+            if result.is_health_unsettled {
                 measured.uncertain_services += 1;
             } else if result.health == Health::Down {
                 measured.failing_services += 1;
@@ -150,7 +150,8 @@ impl TrackedChecks {
     /// also affect this node. Skips the checks whose health state is unknown or changing. These
     /// keep their interval, so that `rise` and `fall` take their usual time.
     pub(super) fn rerun_group_checks_now(&self, group: &GroupState) {
-        for result in self.group_results(group).iter().filter(|result| !result.is_uncertain) {
+        for result in self.check_results_for_group(group).iter().filter(|result| !result.is_health_unsettled)
+        {
             if let Some(id) = self.find_check_id(group.id, &result.name) {
                 self.checker.check_now(id);
             }
@@ -162,9 +163,10 @@ impl TrackedChecks {
     pub fn warnings(&self, view: &ClusterView) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for group in &view.state.groups {
-            for result in self.group_results(group).into_iter().filter(|r| r.health == Health::Down) {
+            for result in self.check_results_for_group(group).into_iter().filter(|r| r.health == Health::Down)
+            {
                 let is_serving = view.forwarding_nodes(group).contains(&view.node.id);
-                let reason = match result.is_uncertain {
+                let reason = match result.is_health_unsettled {
                     true => "the health check passes again, but has not yet reached its `rise` threshold of \
                              consecutive successes"
                         .to_owned(),

@@ -60,7 +60,7 @@ struct RoutingStatus {
 struct RoutingDaemonReloadDetector {
     /// The time of day at which the routing daemon loaded a faulty configuration. A configuration
     /// is faulty if the daemon fails to export a VIP.
-    non_exporting_config_loaded_at: Option<Duration>,
+    faulty_config_loaded_at: Option<Duration>,
     count: u64,
 }
 
@@ -69,20 +69,18 @@ impl RoutingDaemonReloadDetector {
     /// the current configuration has left a VIP unannounced, now or earlier.
     async fn update(&mut self, routing: &Routing, status: &RoutingStatus) {
         let is_vip_missing = !status.unannounced_vips.is_empty();
-        if status.announce_failure.is_some()
-            || (!is_vip_missing && self.non_exporting_config_loaded_at.is_none())
-        {
+        if status.announce_failure.is_some() || (!is_vip_missing && self.faulty_config_loaded_at.is_none()) {
             return;
         }
         let Some(daemon) = RoutingDaemonClient::detect(routing) else { return };
         let Some(time) = daemon.query_reconfiguration_time().await else { return };
         if is_vip_missing {
-            self.non_exporting_config_loaded_at = Some(time);
+            self.faulty_config_loaded_at = Some(time);
         } else if self
-            .non_exporting_config_loaded_at
+            .faulty_config_loaded_at
             .is_some_and(|t| t.abs_diff(time) > RECONFIGURATION_TIME_TOLERANCE)
         {
-            self.non_exporting_config_loaded_at = None;
+            self.faulty_config_loaded_at = None;
             self.count += 1;
         }
     }
@@ -113,7 +111,7 @@ impl RoutingMonitor {
     pub fn outage_warnings(&self, view: &ClusterView) -> Vec<Warning> {
         let me = view.node.id;
         let mut warnings = Vec::new();
-        for group in routed_groups(view) {
+        for group in groups_announced_by_route(view) {
             let active = view.forwarding_nodes(group);
             if !(active.contains(&me) || (active.is_empty() && group.owner == Some(me))) {
                 continue;
@@ -182,7 +180,9 @@ impl RoutingMonitor {
     pub async fn poll_daemon(self: Arc<Self>, routing: Routing, cluster: ClusterHandle) {
         let mut views = cluster.cluster_view_watch();
         let expected_routes = |view: &ClusterView| -> Vec<(GroupId, bool)> {
-            routed_groups(view).map(|group| (group.id, should_have_vip_routes(view, group))).collect()
+            groups_announced_by_route(view)
+                .map(|group| (group.id, should_have_vip_routes(view, group)))
+                .collect()
         };
         let mut reconfigurations = RoutingDaemonReloadDetector::default();
         loop {
@@ -222,7 +222,7 @@ impl RoutingMonitor {
     }
 }
 
-fn routed_groups(view: &ClusterView) -> impl Iterator<Item = &GroupState> {
+fn groups_announced_by_route(view: &ClusterView) -> impl Iterator<Item = &GroupState> {
     view.state.groups.iter().map(Arc::as_ref).filter(|group| group.config.announce == Announce::Route)
 }
 
@@ -241,13 +241,13 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
     if routing.daemon == Some(RoutingDaemon::Other) {
         return RoutingStatus { can_announce_by_ip_family: Some((true, true)), ..RoutingStatus::default() };
     }
-    let names: Vec<&str> = routed_groups(view).map(|group| group.config.name.as_str()).collect();
+    let names: Vec<&str> = groups_announced_by_route(view).map(|group| group.config.name.as_str()).collect();
     if names.is_empty() {
         return RoutingStatus::default();
     }
     let (me, names) = (node_name(view, view.node.id), names.join(", "));
     let owned: Vec<&GroupState> =
-        routed_groups(view).filter(|group| should_have_vip_routes(view, group)).collect();
+        groups_announced_by_route(view).filter(|group| should_have_vip_routes(view, group)).collect();
     let fails = |why: String| {
         let (node, groups, reason) = (me.clone(), names.clone(), why.clone());
         let warning = match owned.is_empty() {

@@ -14,7 +14,7 @@ use komainu_http::proxy::statistics::BackendStatisticsEntry;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, Mode, ServiceId};
 
-use super::{ProbeContext, VipProbes};
+use super::{ProbeContext, SharedVipProbeResults};
 
 /// The interval at which the proxy's counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -202,7 +202,7 @@ fn group_epoch_if_accepting_requests(
 }
 
 /// Samples the proxy's counters for as long as the node runs.
-pub(super) async fn watch_server_errors(probes: Arc<VipProbes>, context: ProbeContext) {
+pub(super) async fn watch_server_errors(probes: Arc<SharedVipProbeResults>, context: ProbeContext) {
     loop {
         let (started, state) = (Instant::now(), context.cluster_state());
         if state.services.iter().any(|service| service.config.mode.is_proxied()) {

@@ -4,7 +4,7 @@
 //!
 //! The standby pings each VIP, and probes the ports of the group's tracked checks. A port that does
 //! not respond is not always a fault: the program may listen only on 127.0.0.1, and a firewall may
-//! admit only some clients. [`VipHistory::failure`] has the rules that tell these cases apart.
+//! admit only some clients. [`VipProbeHistory::failure`] has the rules that tell these cases apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,13 +23,13 @@ use tokio::time::MissedTickBehavior;
 
 use super::connect::{CONNECT_TIMEOUT, ProbeFailure};
 use super::schedule::DueProbe;
-use super::targets::{LocalNetwork, ProbePath, ProbeSpec, is_routable_to, probe_path};
-use super::{ProbeContext, VipProbes, read_local_network, routed, run_probe};
+use super::targets::{LocalNetwork, ProbePath, ProbeSpec, is_routable_source_for_vip, probe_path};
+use super::{ProbeContext, SharedVipProbeResults, read_local_network, routed, run_probe};
 use crate::neighbours;
 use crate::planner::same_prefix;
 
 /// The interval between two rounds of probes.
-const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+const PROBE_ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive failed rounds that confirm a fault.
 const FAILED_PROBE_ROUNDS_UNTIL_FAULT: u32 = 3;
 /// The number of probe rounds between ARP checks of an unresponsive VIP.
@@ -54,7 +54,7 @@ struct LocalVip {
 
 /// The recent probe results of one port.
 #[derive(Debug, Default)]
-struct PortHistory {
+struct PortProbeHistory {
     has_succeeded: bool,
     consecutive_failures: u32,
     newest_failure: Option<ProbeFailure>,
@@ -62,7 +62,7 @@ struct PortHistory {
 
 /// The probe results of one VIP since its owner or its ports last changed.
 #[derive(Debug, Default)]
-struct VipHistory {
+struct VipProbeHistory {
     has_replied: bool,
     /// The number of consecutive rounds in which no probe got a reply.
     rounds_without_reply: u32,
@@ -70,10 +70,10 @@ struct VipHistory {
     /// itself, or the gateway for a routed VIP.
     is_next_hop_missing: bool,
     /// The history of each of [`LocalVip::ports`].
-    ports: Vec<PortHistory>,
+    ports: Vec<PortProbeHistory>,
 }
 
-impl VipHistory {
+impl VipProbeHistory {
     fn add_round(&mut self, ping: &ProbeResult, ports: Vec<ProbeResult>) {
         let mut results = ports.iter().chain(std::iter::once(ping));
         if results.clone().any(|result| matches!(result, Ok(()) | Err(ProbeFailure::Refused))) {
@@ -81,7 +81,7 @@ impl VipHistory {
         } else if !results.any(|result| matches!(result, Err(ProbeFailure::NotProbed(_)))) {
             self.rounds_without_reply = self.rounds_without_reply.saturating_add(1);
         }
-        self.ports.resize_with(ports.len(), PortHistory::default);
+        self.ports.resize_with(ports.len(), PortProbeHistory::default);
         for (port, result) in self.ports.iter_mut().zip(ports) {
             match result {
                 Ok(()) => (port.has_succeeded, port.consecutive_failures) = (true, 0),
@@ -114,9 +114,9 @@ impl VipHistory {
             return Some("the VIP responds to no probe".to_owned());
         }
         self.ports.iter().zip(&vip.ports).find_map(|(port, spec)| {
-            let is_faulty =
+            let probe_rounds_show_fault =
                 port.has_succeeded && port.consecutive_failures >= FAILED_PROBE_ROUNDS_UNTIL_FAULT;
-            let failure = port.newest_failure.as_ref().filter(|_| is_faulty)?;
+            let failure = port.newest_failure.as_ref().filter(|_| probe_rounds_show_fault)?;
             let probe = if spec.dns_query_name.is_some() { "a DNS query" } else { "a connection" };
             Some(format!("{probe} to port {} {failure}", spec.destination.port()))
         })
@@ -125,13 +125,13 @@ impl VipHistory {
 
 /// Probes the VIPs that use local delivery. Runs for as long as the node runs.
 pub(super) async fn probe_local_delivery(
-    probes: Arc<VipProbes>,
+    probes: Arc<SharedVipProbeResults>,
     context: ProbeContext,
     lane: SharedPacketDataPath,
     interface: String,
 ) {
-    let mut histories: BTreeMap<LocalVip, VipHistory> = BTreeMap::new();
-    let mut rounds = tokio::time::interval(ROUND_INTERVAL);
+    let mut histories: BTreeMap<LocalVip, VipProbeHistory> = BTreeMap::new();
+    let mut rounds = tokio::time::interval(PROBE_ROUND_INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
@@ -176,7 +176,10 @@ fn select_vips_to_probe(view: &ClusterView, place: &LocalNetwork, subnets: &[(Ip
         for &vip in group.config.vips.iter().chain(&group.config.inside_vips) {
             let on_link = subnets.iter().find(|(own, len)| same_prefix(*own, vip, *len));
             let may_be_routed = group.config.vips.contains(&vip);
-            let routable = place.addresses.iter().find(|(own, _)| may_be_routed && is_routable_to(*own, vip));
+            let routable = place
+                .addresses
+                .iter()
+                .find(|(own, _)| may_be_routed && is_routable_source_for_vip(*own, vip));
             let Some(&(source, _)) = on_link.or(routable) else { continue };
             let path = ProbeSpec {
                 destination: SocketAddr::new(vip, 0),
@@ -190,8 +193,9 @@ fn select_vips_to_probe(view: &ClusterView, place: &LocalNetwork, subnets: &[(Ip
                 continue;
             }
             let checks = group.config.track.iter();
-            let ports: Vec<ProbeSpec> =
-                checks.filter_map(|tracked| port_probe(&view.state, group, tracked, &path)).collect();
+            let ports: Vec<ProbeSpec> = checks
+                .filter_map(|tracked| probe_for_tracked_check_port(&view.state, group, tracked, &path))
+                .collect();
             // Do not require a reply on a cloud network, which may block traffic from one machine
             // to another machine's VIP.
             let fails_if_never_replied = path.is_routed
@@ -206,7 +210,7 @@ fn select_vips_to_probe(view: &ClusterView, place: &LocalNetwork, subnets: &[(Ip
 
 /// Returns the probe for a tracked health check's port. Returns `None` unless the VIP delivers that
 /// port to a local program.
-fn port_probe(
+fn probe_for_tracked_check_port(
     state: &State,
     group: &GroupState,
     tracked: &TrackedCheck,
@@ -259,7 +263,7 @@ async fn probe_with_ping(address: SocketAddr) -> ProbeResult {
 }
 
 /// Checks the next hop of each unresponsive VIP with ARP or neighbour discovery.
-async fn check_next_hops(lane: &SharedPacketDataPath, histories: &mut BTreeMap<LocalVip, VipHistory>) {
+async fn check_next_hops(lane: &SharedPacketDataPath, histories: &mut BTreeMap<LocalVip, VipProbeHistory>) {
     let gateways = lane.gateways();
     let next_hops = |vip: &LocalVip| {
         if vip.path.is_routed { gateways.clone() } else { vec![vip.path.destination.ip()] }
@@ -301,13 +305,13 @@ mod tests {
 
     /// Each round has one character for the ping and one for a port: `.` is a success, `r` is a
     /// refusal and `x` is a timeout.
-    fn is_faulty(rounds: &str, fails_if_never_replied: bool) -> bool {
+    fn probe_rounds_show_fault(rounds: &str, fails_if_never_replied: bool) -> bool {
         let result = |symbol: u8| match symbol {
             b'.' => Ok(()),
             b'r' => Err(ProbeFailure::Refused),
             _ => Err(ProbeFailure::TimedOut),
         };
-        let mut history = VipHistory::default();
+        let mut history = VipProbeHistory::default();
         for round in rounds.split(' ').map(str::as_bytes) {
             history.add_round(&result(round[0]), vec![result(round[1])]);
         }
@@ -325,17 +329,17 @@ mod tests {
     #[test]
     fn vip_is_faulty_only_if_something_that_responded_stops_responding() {
         for rounds in [".r .r .r", ".x .x .x", "xx xx xx", ".. x. x. x.", ".. xx xx", ".. xx xx xx .."] {
-            assert!(!is_faulty(rounds, false), "{rounds}");
+            assert!(!probe_rounds_show_fault(rounds, false), "{rounds}");
         }
         for rounds in [".. .x .x .x", ".. .r .r .r", ".r xx xx xx", "xr xx xx xx"] {
-            assert!(is_faulty(rounds, false), "{rounds}");
+            assert!(probe_rounds_show_fault(rounds, false), "{rounds}");
         }
     }
 
     #[test]
     fn routed_vip_must_reply_to_some_probe() {
-        assert!(is_faulty("xx xx xx", true));
-        assert!(!is_faulty("xr xr xr", true));
+        assert!(probe_rounds_show_fault("xx xx xx", true));
+        assert!(!probe_rounds_show_fault("xr xr xr", true));
     }
 
     #[test]
@@ -358,7 +362,11 @@ mod tests {
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(1, &Command::from_leader(0, change)).unwrap();
         let group = &state.groups[0];
-        let probes = group.config.track.iter().filter_map(|t| port_probe(&state, group, t, &path_to_vip()));
+        let probes = group
+            .config
+            .track
+            .iter()
+            .filter_map(|t| probe_for_tracked_check_port(&state, group, t, &path_to_vip()));
         let found: Vec<(u16, bool)> =
             probes.map(|p| (p.destination.port(), p.dns_query_name.is_some())).collect();
         assert_eq!(found, [(80, false), (53, true)]);

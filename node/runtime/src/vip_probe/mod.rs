@@ -53,10 +53,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::neighbours;
-use crate::owner_hook::{AddressMoveTracker, former_owner};
+use crate::owner_hook::{OwnerHookProgressTracker, former_owner};
 use connect::ProbeFailure;
 pub use history::ServiceProbeResult;
-pub use results::VipProbes;
+pub use results::SharedVipProbeResults;
 use schedule::DueProbe;
 use targets::{LocalNetwork, ProbeSpec, select_probe_targets};
 
@@ -84,7 +84,7 @@ pub type ConnectionBackendLookupFn = Arc<
 pub struct ProbeContext {
     pub cluster: ClusterHandle,
     /// Whether the network delivers each group's addresses to its owner.
-    pub address_move_tracker: Arc<AddressMoveTracker>,
+    pub address_move_tracker: Arc<OwnerHookProgressTracker>,
     pub look_up_connection_backend: ConnectionBackendLookupFn,
     /// The counters of this node's proxy.
     pub proxy_statistics: Arc<ProxyStatistics>,
@@ -105,7 +105,7 @@ struct ProbeOutcome {
 
 /// Probes the VIPs for as long as the node runs. `interface` is the service interface.
 pub async fn run_vip_prober(
-    probes: Arc<VipProbes>,
+    probes: Arc<SharedVipProbeResults>,
     context: ProbeContext,
     lane: SharedPacketDataPath,
     interface: String,
@@ -123,7 +123,7 @@ pub async fn run_vip_prober(
 }
 
 async fn send_probes(
-    probes: Arc<VipProbes>,
+    probes: Arc<SharedVipProbeResults>,
     context: ProbeContext,
     lane: SharedPacketDataPath,
     interface: String,
@@ -159,7 +159,7 @@ async fn send_probes(
             found = async { presence_check.as_mut().expect("checked by the guard").await }, if presence_check.is_some() => {
                 presence_check = None;
                 if let Ok(found) = found {
-                    probes.lock_schedule().set_unclaimed_vips(found);
+                    probes.lock_schedule().set_vip_arp_results(found);
                 }
             }
             Some(Ok(done)) = in_flight.join_next(), if !in_flight.is_empty() => {
@@ -191,9 +191,9 @@ async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -
         let Some(group) = state.groups.iter().find(|g| g.config.vips.contains(&vip)) else { continue };
         let Some(owner) = group.owner else { continue };
         if let Entry::Vacant(place) = answers.entry(owner) {
-            place.insert(former_owner::query_address_moves(&context.cluster, owner).await);
+            place.insert(former_owner::query_vip_move_progress(&context.cluster, owner).await);
         }
-        if former_owner::has_move_completed(answers[&owner].as_ref(), group.id, group.epoch) {
+        if former_owner::has_vip_move_completed(answers[&owner].as_ref(), group.id, group.epoch) {
             here.push((vip, false));
         }
     }

@@ -14,13 +14,13 @@ use super::warnings;
 
 /// The results of this node's VIP probes, shared between the probing task and its readers.
 #[derive(Debug, Default)]
-pub struct VipProbes {
+pub struct SharedVipProbeResults {
     schedule: Mutex<ProbeSchedule>,
     error_streaks: Mutex<ErrorStreaks>,
     local_delivery_warnings: Mutex<Vec<Warning>>,
 }
 
-impl VipProbes {
+impl SharedVipProbeResults {
     /// Returns the result for every service that this node is responsible for probing.
     pub fn service_results(&self) -> Vec<ServiceProbeResult> {
         self.lock_schedule().service_results()

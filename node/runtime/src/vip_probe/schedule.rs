@@ -227,13 +227,13 @@ impl ProbeSchedule {
 
     /// Stores the ARP or neighbour discovery results for the unresponsive VIPs. `true` means that
     /// no host answered.
-    pub fn set_unclaimed_vips(&mut self, vips: Vec<(IpAddr, bool)>) {
+    pub fn set_vip_arp_results(&mut self, vips: Vec<(IpAddr, bool)>) {
         self.vip_lacks_arp_reply = vips.into_iter().collect();
     }
 
     /// Returns true if no host answers ARP or neighbour discovery for the VIP. Returns `None` if
     /// the VIP has not been checked yet.
-    fn is_vip_unclaimed(&self, spec: &ProbeSpec) -> Option<bool> {
+    fn is_arp_unanswered_for_vip(&self, spec: &ProbeSpec) -> Option<bool> {
         if spec.is_on_link() {
             self.vip_lacks_arp_reply.get(&spec.destination.ip()).copied()
         } else {
@@ -261,7 +261,7 @@ impl ProbeSchedule {
             .unwrap_or_default();
         if matches!(&verdict, ServiceResponsiveness::NotResponding(failure) if *failure != ProbeFailure::Refused)
         {
-            match self.is_vip_unclaimed(spec) {
+            match self.is_arp_unanswered_for_vip(spec) {
                 None => return ProbeStatus::Probed(ServiceResponsiveness::Unknown),
                 Some(true) => return ProbeStatus::VipUnclaimed,
                 Some(false) => {}

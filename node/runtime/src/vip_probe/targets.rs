@@ -136,7 +136,8 @@ fn build_probe_spec(
     // route only if the probe crosses the network.
     let needs_static_route = side == ProbePath::OverNetwork && !place.has_routed_fabric;
     let is_routed = own.is_none() && (group.config.announce == Announce::Route || needs_static_route);
-    let routable = place.addresses.iter().find(|(own, _)| is_routed && is_routable_to(*own, config.vip));
+    let routable =
+        place.addresses.iter().find(|(own, _)| is_routed && is_routable_source_for_vip(*own, config.vip));
     let &(from, _) = own.or(routable).ok_or("the VIP is outside the probing node's networks")?;
     let serving = || service.configured_backends().filter(|b| service.weight(b) > 0);
     let is_redirect = config.http.as_ref().is_some_and(|http| http.redirect_to.is_some());
@@ -202,7 +203,7 @@ fn build_probe_spec(
 }
 
 /// Returns whether `source` can be the source address of a packet that a router forwards to `vip`.
-pub(super) fn is_routable_to(source: IpAddr, vip: IpAddr) -> bool {
+pub(super) fn is_routable_source_for_vip(source: IpAddr, vip: IpAddr) -> bool {
     match source {
         IpAddr::V4(source) => vip.is_ipv4() && !source.is_link_local(),
         IpAddr::V6(source) => vip.is_ipv6() && !source.is_unicast_link_local(),

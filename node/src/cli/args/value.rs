@@ -135,7 +135,7 @@ pub(super) fn parse_client_address(text: &str) -> Result<SocketAddr, String> {
 
 /// Parses one of a fixed list of keywords.
 pub(super) fn parse_keyword<T: FromStr<Err = UnknownWord>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|unknown| reader::keyword_advice(&unknown))
+    text.parse().map_err(|unknown| reader::suggest_fix_for_unknown_keyword(&unknown))
 }
 
 /// A point in time, as given in `--since` or `--until`.

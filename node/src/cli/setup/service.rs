@@ -11,7 +11,7 @@ use crate::cli::CliError;
 /// The unit file as shipped.
 const UNIT_TEMPLATE: &str = include_str!("../../../../deploy/komainu.service");
 /// The path of the binary in [`UNIT_TEMPLATE`].
-const SHIPPED_BINARY_PATH: &str = "/usr/local/bin/komainu";
+const BINARY_PATH_IN_UNIT_TEMPLATE: &str = "/usr/local/bin/komainu";
 /// The path for a locally installed unit (systemd.unit(5)).
 const UNIT_FILE: &str = "/etc/systemd/system/komainu.service";
 /// This directory exists if the machine was booted with systemd (sd_booted(3)).
@@ -46,7 +46,7 @@ pub fn enable_and_start_systemd_unit(config: &Path, instead: &str) -> Result<(),
             .map_err(|error| manual_start_error(&format!("failed to locate the komainu binary: {error}")))?;
         let unit = unit_text_for_binary(&program).ok_or_else(|| {
             CliError::new(format!(
-                "{}: the systemd service cannot start a binary from this directory; first run: sudo install {} {SHIPPED_BINARY_PATH}",
+                "{}: the systemd service cannot start a binary from this directory; first run: sudo install {} {BINARY_PATH_IN_UNIT_TEMPLATE}",
                 program.display(),
                 program.display()
             ))
@@ -79,7 +79,7 @@ fn unit_text_for_binary(program: &Path) -> Option<String> {
     let system = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt"];
     let reached = system.iter().any(|dir| program.starts_with(dir)) && program.file_name()? == "komainu";
     let path: PathBuf = program.to_owned();
-    reached.then(|| UNIT_TEMPLATE.replace(SHIPPED_BINARY_PATH, &path.display().to_string()))
+    reached.then(|| UNIT_TEMPLATE.replace(BINARY_PATH_IN_UNIT_TEMPLATE, &path.display().to_string()))
 }
 
 fn systemctl(args: &[&str]) -> Result<(), CliError> {
@@ -104,7 +104,7 @@ mod tests {
     fn unit_uses_the_path_of_the_installed_binary() {
         let unit = unit_text_for_binary(Path::new("/usr/bin/komainu")).unwrap();
         assert!(unit.contains("ExecStart=/usr/bin/komainu run"), "{unit}");
-        assert!(!unit.contains(SHIPPED_BINARY_PATH));
+        assert!(!unit.contains(BINARY_PATH_IN_UNIT_TEMPLATE));
         assert_eq!(unit_text_for_binary(Path::new("/home/me/komainu/target/release/komainu")), None);
         assert_eq!(unit_text_for_binary(Path::new("/usr/bin/other")), None);
     }

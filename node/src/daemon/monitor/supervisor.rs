@@ -31,12 +31,12 @@ const MAX_STDERR_BYTES: u64 = 1024;
 /// without calling [`Monitor::stop`] leaves the monitor running. The monitor then reports the
 /// daemon's exit to the other nodes.
 pub struct Monitor {
-    shared_supervisor_state: Arc<SharedMonitorSupervisorState>,
+    shared_supervisor_state: Arc<SharedSupervisorState>,
     death_notice: Arc<DeathNoticeMemory>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct SharedMonitorSupervisorState {
+struct SharedSupervisorState {
     state: Mutex<SupervisorState>,
     state_changed: Condvar,
 }
@@ -50,7 +50,7 @@ struct SupervisorState {
 }
 
 /// The resources that are passed to each monitor process.
-struct MonitorArguments {
+struct MonitorProcessResources {
     death_notice: Arc<DeathNoticeMemory>,
     liveness_lock: LivenessLock,
     lease_map_fd: Option<OwnedFd>,
@@ -74,7 +74,7 @@ impl Monitor {
         routes: Option<Arc<SharedVipRouteDeadline>>,
     ) -> io::Result<Monitor> {
         let death_notice = Arc::new(DeathNoticeMemory::new()?);
-        let arguments = MonitorArguments {
+        let arguments = MonitorProcessResources {
             death_notice: death_notice.clone(),
             liveness_lock: LivenessLock::new()?,
             lease_map_fd: leases.map(OwnedFd::try_clone).transpose()?,
@@ -82,7 +82,7 @@ impl Monitor {
             listen_address: listen,
         };
         let shared =
-            Arc::new(SharedMonitorSupervisorState { state: Mutex::default(), state_changed: Condvar::new() });
+            Arc::new(SharedSupervisorState { state: Mutex::default(), state_changed: Condvar::new() });
         let supervised = shared.clone();
         let thread = std::thread::Builder::new().name("komainu-monitor".to_owned()).spawn(move || {
             // The lock is held until this thread exits, either with the process or after
@@ -129,12 +129,12 @@ impl Monitor {
     }
 }
 
-impl SharedMonitorSupervisorState {
+impl SharedSupervisorState {
     fn lock(&self) -> MutexGuard<'_, SupervisorState> {
         self.state.lock().expect("a panic aborts the process, so no lock is poisoned")
     }
 
-    fn supervise(&self, arguments: &MonitorArguments) {
+    fn supervise(&self, arguments: &MonitorProcessResources) {
         let mut backoff = MIN_BACKOFF;
         loop {
             let started = Instant::now();
@@ -172,7 +172,7 @@ impl SharedMonitorSupervisorState {
     }
 
     /// Starts a monitor process, waits for it to exit, and returns the reason.
-    fn run_monitor_once(&self, arguments: &MonitorArguments) -> io::Result<String> {
+    fn run_monitor_once(&self, arguments: &MonitorProcessResources) -> io::Result<String> {
         let stderr = {
             let mut state = self.lock();
             if state.stop_requested {
@@ -204,7 +204,7 @@ impl SharedMonitorSupervisorState {
     }
 }
 
-impl MonitorArguments {
+impl MonitorProcessResources {
     fn command(&self) -> io::Result<Command> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("komainu").arg("executor");

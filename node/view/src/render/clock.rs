@@ -23,11 +23,11 @@ pub fn format_local_and_utc(unix_ms: u64) -> String {
     if utc_offset_at_timestamp(unix_ms, &TimeZone::system()).is_zero() {
         return time::format_timestamp(unix_ms);
     }
-    format!("{} ({:.0}Z)", format_local(unix_ms), time::utc_date_time(unix_ms).time())
+    format!("{} ({:.0}Z)", format_as_local_time(unix_ms), time::utc_date_time(unix_ms).time())
 }
 
 /// Formats a Unix time as local time only, for tables: `2026-03-01 23:00:00`.
-pub fn format_local(unix_ms: u64) -> String {
+pub fn format_as_local_time(unix_ms: u64) -> String {
     local_date_time(unix_ms, &TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
@@ -47,10 +47,10 @@ pub fn format_utc_offset(unix_ms: u64) -> String {
 /// The accepted forms are `22:00` (its most recent occurrence), `today`, `yesterday 22:00`,
 /// `2026-03-01`, `2026-03-01 22:00` and `2026-03-01T22:00:00Z`. Times without `Z` are local.
 pub fn parse(text: &str, now_ms: u64) -> Option<u64> {
-    parse_in_zone(text, now_ms, &TimeZone::system())
+    parse_time_in_zone(text, now_ms, &TimeZone::system())
 }
 
-fn parse_in_zone(text: &str, now_ms: u64, zone: &TimeZone) -> Option<u64> {
+fn parse_time_in_zone(text: &str, now_ms: u64, zone: &TimeZone) -> Option<u64> {
     let (date, clock) = match text.split_once([' ', 'T']) {
         Some((date, clock)) => (Some(date), clock),
         None if text.contains(':') => (None, text),
@@ -85,7 +85,7 @@ mod tests {
         // The current time is 2026-11-23T02:00:00Z, and the local time zone is UTC+1.
         let now = 1_795_399_200_000;
         let zone = TimeZone::fixed(Offset::constant(1));
-        let read = |text: &str| parse_in_zone(text, now, &zone).map(time::format_timestamp);
+        let read = |text: &str| parse_time_in_zone(text, now, &zone).map(time::format_timestamp);
         for (text, moment) in [
             ("2026-11-23T01:30:00Z", "2026-11-23T01:30:00.000Z"),
             ("2026-11-22 22:00", "2026-11-22T21:00:00.000Z"),
@@ -123,7 +123,7 @@ mod tests {
         // This zone changes from UTC+2 to UTC+1 at 2026-10-25T01:00:00Z.
         let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let now = 1_795_399_200_000;
-        let read = |text: &str| parse_in_zone(text, now, &zone).map(time::format_timestamp);
+        let read = |text: &str| parse_time_in_zone(text, now, &zone).map(time::format_timestamp);
         assert_eq!(read("2026-10-25 01:30").as_deref(), Some("2026-10-24T23:30:00.000Z"));
         assert_eq!(read("2026-10-25 04:00").as_deref(), Some("2026-10-25T03:00:00.000Z"));
         assert!(read("2026-10-25 02:30").is_some() && read("2026-03-29 02:30").is_some());

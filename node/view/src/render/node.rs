@@ -70,7 +70,7 @@ pub fn format_node(shown: &NodeShowResponse) -> String {
         out.push('\n');
     }
     for line in &shown.log {
-        let _ = writeln!(out, "{}  {}", clock::format_local(line.at_unix_ms), line.text);
+        let _ = writeln!(out, "{}  {}", clock::format_as_local_time(line.at_unix_ms), line.text);
     }
     out
 }

@@ -27,8 +27,8 @@ pub fn format_report(report: &ReportResponse, all: bool) -> String {
     let _ = writeln!(
         out,
         "{} to {}, {}",
-        clock::format_local(since),
-        clock::format_local(until),
+        clock::format_as_local_time(since),
+        clock::format_as_local_time(until),
         clock::format_utc_offset(until)
     );
     let _ = writeln!(out, "{}", summarize_problems(report));
@@ -194,7 +194,7 @@ fn merge_ownership_periods(owners: &[Ownership]) -> Vec<Ownership> {
 
 /// Formats a time in the report. The date is included only if the report covers more than a day.
 fn format_report_time(unix_ms: u64, since_ms: u64, until_ms: u64) -> String {
-    let text = clock::format_local(unix_ms);
+    let text = clock::format_as_local_time(unix_ms);
     let is_today = until_ms - since_ms <= 86_400_000 && (since_ms..=until_ms).contains(&unix_ms);
     if is_today { text[11..].to_owned() } else { text }
 }

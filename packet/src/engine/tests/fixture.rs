@@ -242,7 +242,7 @@ impl TestNode {
     }
 
     fn total_counted_frames(&self) -> u64 {
-        let besides = Event::EVENTS_COUNTED_IN_ADDITION;
+        let besides = Event::SECONDARY_FRAME_EVENTS;
         let counters = self.counters();
         let drops: u64 = counters.drops.iter().map(|d| d.1).sum();
         let events = counters.events.iter().filter(|(n, _)| !besides.iter().any(|b| b.as_str() == *n));

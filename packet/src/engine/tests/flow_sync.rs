@@ -31,7 +31,7 @@ fn full_sync(owner: &TestNode, standby: &mut TestNode, sync_round: u32) -> FlowI
         from = owner.engine.export_flows(&[GROUP_ID], at, &mut records);
     }
     let updates: Vec<_> = records.into_iter().map(FlowUpdate::Tracked).collect();
-    let adopted = standby.engine.adopt_flow_updates(&updates, sync_round, standby.now);
+    let adopted = standby.engine.apply_flow_updates_from_peer(&updates, sync_round, standby.now);
     let mut from = Some(0);
     while let Some(at) = from {
         from = standby.engine.sweep_stale_flows(&[GROUP_ID], sync_round, at, standby.now);
@@ -90,7 +90,7 @@ fn flows_survive_a_failover_during_a_maglev_table_change_in_every_mode() {
             (2000..3000).map(|port| (port, open_flow(&mut owner, port, mode))).collect();
         let updates = outbox.take();
         assert!(!updates.is_empty() && updates.len() <= 2000, "{mode:?}: {}", updates.len());
-        let adopted = standby.engine.adopt_flow_updates(&updates, 1, standby.now);
+        let adopted = standby.engine.apply_flow_updates_from_peer(&updates, 1, standby.now);
         assert_eq!(
             (adopted.applied as usize, adopted.rejected, adopted.dropped_table_full),
             (updates.len(), 0, 0)
@@ -140,7 +140,7 @@ fn syn_flood_during_a_maglev_table_change_is_synchronised_at_a_limited_rate() {
         let adopted = full_sync(&owner, &mut standby, 1);
         assert!(adopted.applied as usize <= bucket, "{mode:?}: {adopted:?}");
         owner.advance_seconds(3600);
-        standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+        standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
         standby.advance_seconds(63);
         assert_eq!((owner.counters().flows, standby.counters().flows), (0, 0), "{mode:?}");
     }
@@ -159,7 +159,7 @@ fn flow_of_a_reassigned_maglev_slot_is_synchronised_on_its_first_packet() {
             owner
                 .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
                 .expect_sent();
-            standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+            standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
             paths.push((port, open_flow(&mut owner, port, mode)));
         }
         // All later flow updates are lost when the owner fails.
@@ -183,11 +183,11 @@ fn new_owner_accepts_handshake_completion_from_the_old_owner() {
     }
     let begun = outbox.take();
     assert!(!begun.is_empty());
-    standby.engine.adopt_flow_updates(&begun, 1, standby.now);
+    standby.engine.apply_flow_updates_from_peer(&begun, 1, standby.now);
     standby.set_lease(true, true);
     (2000..2100).for_each(|port| _ = open_flow(&mut owner, port, Mode::Dsr));
     let rest = outbox.take();
-    let adopted = standby.engine.adopt_flow_updates(&rest, 1, standby.now);
+    let adopted = standby.engine.apply_flow_updates_from_peer(&rest, 1, standby.now);
     assert_eq!((adopted.applied as usize, adopted.rejected), (rest.len(), 0));
     // Wait for longer than the half-open timeout.
     standby.advance_seconds(60);
@@ -216,7 +216,7 @@ fn flows_that_deviate_from_the_maglev_table_are_synchronised_urgently() {
         let updates = outbox.take();
         assert!(!updates.is_empty());
         assert!(updates.iter().all(|n| matches!(n, FlowUpdate::TrackedUrgent(_)) == exception), "{mode:?}");
-        let adopted = standby.engine.adopt_flow_updates(&updates, 1, standby.now);
+        let adopted = standby.engine.apply_flow_updates_from_peer(&updates, 1, standby.now);
         assert_eq!(adopted.applied as usize, updates.len());
     }
 }
@@ -226,7 +226,7 @@ fn flow_closure_is_sent_once() {
     let (mut owner, outbox, mut standby) =
         owner_and_standby(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)]);
     let (_, snat) = open_flow(&mut owner, 4000, Mode::Nat);
-    standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+    standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
     assert_eq!(standby.counters().flows, 1);
     let backend = SocketAddr::new(backend_address(Mode::Nat, false, 1), 8080);
     owner
@@ -239,7 +239,7 @@ fn flow_closure_is_sent_once() {
     assert_eq!(updates, [FlowUpdate::RemovedByBinding(binding)]);
     owner.advance_seconds(60);
     assert_eq!(outbox.take(), []);
-    standby.engine.adopt_flow_updates(&updates, 1, standby.now);
+    standby.engine.apply_flow_updates_from_peer(&updates, 1, standby.now);
     // The SNAT port stays reserved on both nodes.
     assert_eq!(standby.engine.flows(&FlowFilter::default(), 10, standby.now)[0].state, "closing");
     standby.advance_seconds(63);
@@ -261,7 +261,7 @@ fn standby_skips_the_same_time_wait_ports_as_the_owner() {
             .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(FIN_ACK).build())
             .expect_sent();
     }
-    standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+    standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
     let paths: Vec<_> = (20_000..21_000).map(|port| (port, open_flow(&mut owner, port, Mode::Nat))).collect();
     // The owner fails before it synchronises these flows.
     fail_over(&mut owner, &mut standby);
@@ -284,7 +284,7 @@ fn flow_closure_is_applied_when_the_plans_differ() {
             let (mut owner, outbox, mut standby) = owner_and_standby(vec![before.clone()]);
             let ports = 4000..4020;
             ports.clone().for_each(|port| _ = open_flow(&mut owner, port, Mode::Nat));
-            standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+            standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
             assert_eq!(standby.counters().flows, 20);
             let newer = if owner_first { &mut owner } else { &mut standby };
             newer
@@ -303,7 +303,7 @@ fn flow_closure_is_applied_when_the_plans_differ() {
                 ends.iter().any(|updates| matches!(updates, FlowUpdate::RemovedByBinding(_))) || owner_first
             );
             assert_eq!(owner.counters().flows, 0);
-            standby.engine.adopt_flow_updates(&ends, 1, standby.now);
+            standby.engine.apply_flow_updates_from_peer(&ends, 1, standby.now);
             standby.advance_seconds(63);
             assert_eq!(standby.counters().flows, 0, "{owner_first} {:?}", after.backends);
         }
@@ -345,7 +345,7 @@ fn adopted_flow_does_not_age_until_this_node_owns_the_group() {
     let (mut owner, outbox, mut standby) =
         owner_and_standby(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)]);
     open_flow(&mut owner, 4000, Mode::Nat);
-    standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+    standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
     standby.advance_seconds(86_400);
     assert_eq!(standby.counters().flows, 1);
     fail_over(&mut owner, &mut standby);
@@ -376,7 +376,7 @@ fn active_active_flows_keep_their_backend_on_any_node() {
         let [(mut a, from_a), (mut b, from_b)] =
             active_active_pair(vec![service_with_changed_maglev_table(mode)]);
         let paths: HashMap<u16, _> = (2000..3000).map(|port| (port, open_flow(&mut a, port, mode))).collect();
-        let adopted = b.engine.adopt_flow_updates(&from_a.take(), 1, b.now);
+        let adopted = b.engine.apply_flow_updates_from_peer(&from_a.take(), 1, b.now);
         assert!(
             adopted.applied > 200 && (adopted.rejected, adopted.dropped_table_full) == (0, 0),
             "{mode:?}: {adopted:?}"
@@ -391,7 +391,7 @@ fn active_active_flows_keep_their_backend_on_any_node() {
             b.send_frame(&client_request_from_port(Protocol::Tcp, false, *port).flags(RST).build())
                 .expect_sent();
         }
-        a.engine.adopt_flow_updates(&from_b.take(), 1, a.now);
+        a.engine.apply_flow_updates_from_peer(&from_b.take(), 1, a.now);
         a.advance_seconds(10);
         assert_eq!(a.counters().flows, 0, "{mode:?}");
     }
@@ -404,7 +404,7 @@ fn active_active_flow_stays_tracked_everywhere_while_it_is_active() {
     for port in 2000..2100 {
         open_flow(&mut a, port, Mode::Dsr);
     }
-    b.engine.adopt_flow_updates(&from_a.take(), 1, b.now);
+    b.engine.apply_flow_updates_from_peer(&from_a.take(), 1, b.now);
     let remembered = b.counters().flows;
     assert!(remembered > 20);
     for _ in 0..40 {
@@ -413,7 +413,7 @@ fn active_active_flow_stays_tracked_everywhere_while_it_is_active() {
         }
         a.advance_seconds(300);
         b.advance_seconds(300);
-        b.engine.adopt_flow_updates(&from_a.take(), 1, b.now);
+        b.engine.apply_flow_updates_from_peer(&from_a.take(), 1, b.now);
         assert_eq!(b.counters().flows, remembered);
     }
     // Each node expires an idle flow independently, because the flow may continue through another
@@ -422,7 +422,7 @@ fn active_active_flow_stays_tracked_everywhere_while_it_is_active() {
         a.advance_seconds(100);
         let updates = from_a.take();
         assert!(updates.iter().all(|update| matches!(update, FlowUpdate::Tracked(_))), "{updates:?}");
-        b.engine.adopt_flow_updates(&updates, 1, b.now);
+        b.engine.apply_flow_updates_from_peer(&updates, 1, b.now);
         b.advance_seconds(100);
     }
     assert_eq!((a.counters().flows, b.counters().flows), (0, 0));
@@ -436,11 +436,11 @@ fn active_active_node_without_a_lease_expires_idle_flows() {
     for port in 2000..2100 {
         open_flow(&mut a, port, Mode::Dsr);
     }
-    b.engine.adopt_flow_updates(&from_a.take(), 1, b.now);
+    b.engine.apply_flow_updates_from_peer(&from_a.take(), 1, b.now);
     assert!(b.counters().flows > 20);
     for _ in 0..40 {
         a.advance_seconds(100);
-        b.engine.adopt_flow_updates(&from_a.take(), 1, b.now);
+        b.engine.apply_flow_updates_from_peer(&from_a.take(), 1, b.now);
         b.advance_seconds(100);
     }
     assert_eq!((a.counters().flows, b.counters().flows), (0, 0));
@@ -453,7 +453,7 @@ fn active_active_flow_stays_tracked_on_its_original_node_after_moving() {
     for port in 2000..2100 {
         open_flow(&mut a, port, Mode::Dsr);
     }
-    b.engine.adopt_flow_updates(&from_a.take(), 1, b.now);
+    b.engine.apply_flow_updates_from_peer(&from_a.take(), 1, b.now);
     let remembered = a.counters().flows;
     assert!(remembered > 20);
     for _ in 0..40 {
@@ -462,7 +462,7 @@ fn active_active_flow_stays_tracked_on_its_original_node_after_moving() {
         }
         a.advance_seconds(300);
         b.advance_seconds(300);
-        a.engine.adopt_flow_updates(&from_b.take(), 1, a.now);
+        a.engine.apply_flow_updates_from_peer(&from_b.take(), 1, a.now);
     }
     assert_eq!(a.counters().flows, remembered);
 }
@@ -505,7 +505,7 @@ fn owner_adopts_missing_flows_and_ignores_remote_removals() {
     standby.set_lease(true, true);
     let before = standby.counters().flows;
     let updates = outbox.take();
-    let adopted = standby.engine.adopt_flow_updates(&updates, 1, standby.now);
+    let adopted = standby.engine.apply_flow_updates_from_peer(&updates, 1, standby.now);
     assert_eq!((adopted.applied as usize, adopted.rejected), (updates.len(), 0));
     // Each flow was sent twice: on its SYN, and when its handshake completed.
     let gone: HashSet<_> = updates
@@ -519,7 +519,7 @@ fn owner_adopts_missing_flows_and_ignores_remote_removals() {
         .collect();
     let gone: Vec<_> = gone.into_iter().collect();
     assert_eq!(standby.counters().flows, before + gone.len() as u64);
-    assert_eq!(standby.engine.adopt_flow_updates(&gone, 1, standby.now).applied, 0);
+    assert_eq!(standby.engine.apply_flow_updates_from_peer(&gone, 1, standby.now).applied, 0);
     assert_eq!(standby.engine.sweep_stale_flows(&[GROUP_ID], 2, 0, standby.now), None);
     assert_eq!(standby.counters().flows, before + gone.len() as u64);
 }
@@ -532,7 +532,7 @@ fn update_that_does_not_match_the_plan_is_rejected() {
     let refuses = |services: Vec<ServicePlan>, updates: &[FlowUpdate]| {
         let mut world = TestNode::new(services);
         world.set_lease(false, false);
-        let adopted = world.engine.adopt_flow_updates(updates, 1, world.now);
+        let adopted = world.engine.apply_flow_updates_from_peer(updates, 1, world.now);
         assert_eq!((adopted.applied, adopted.rejected, world.counters().flows), (0, 1, 0));
     };
     refuses(vec![], &updates);
@@ -578,7 +578,7 @@ proptest! {
                     standby.advance_seconds(1);
                 }
                 6 => {
-                    standby.engine.adopt_flow_updates(&outbox.take(), 3, standby.now);
+                    standby.engine.apply_flow_updates_from_peer(&outbox.take(), 3, standby.now);
                 }
                 _ if open_flows.contains_key(&port) => {
                     prop_assert_eq!(probe_backend_and_source_address(&mut owner, port), open_flows[&port]);
@@ -586,7 +586,7 @@ proptest! {
                 _ => {}
             }
         }
-        standby.engine.adopt_flow_updates(&outbox.take(), 3, standby.now);
+        standby.engine.apply_flow_updates_from_peer(&outbox.take(), 3, standby.now);
         let sent = sorted_flows(&standby);
         full_sync(&owner, &mut standby, 4);
         prop_assert_eq!(&sent, &sorted_flows(&standby));

@@ -15,15 +15,15 @@ use crate::time::BootTime;
 /// The contents of the mock eBPF flow cache: the tracked flows, and the services that have tracked
 /// flows.
 #[derive(Debug, Default)]
-struct CacheContents {
+struct MockFlowCacheContents {
     flows: HashMap<FlowKey, (bool, Option<BootTime>)>,
     services_with_flow_lookup: HashSet<u32>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct MockCache(Arc<Mutex<CacheContents>>);
+struct MockFlowCache(Arc<Mutex<MockFlowCacheContents>>);
 
-impl FlowCache for MockCache {
+impl FlowCache for MockFlowCache {
     fn insert_flow(&mut self, flow: &Flow, _hash: u32) {
         self.update_flow(flow);
     }
@@ -62,8 +62,8 @@ impl FlowCache for MockCache {
     }
 }
 
-fn node_with_mock_cache(services: Vec<ServicePlan>) -> (TestNode, MockCache) {
-    let cache = MockCache::default();
+fn node_with_mock_cache(services: Vec<ServicePlan>) -> (TestNode, MockFlowCache) {
+    let cache = MockFlowCache::default();
     let mut world = TestNode::new(services);
     world.engine.set_flow_cache(Box::new(cache.clone()));
     (world, cache)
@@ -152,9 +152,10 @@ fn ebpf_counters_are_added_to_engine_counters() {
             hyperloglog_registers: registers,
         }),
     };
-    let after =
-        world.engine.counters_with_offloaded(world.now, |n| (n == number).then(|| passed.clone())).backends
-            [0];
+    let after = world
+        .engine
+        .counters_including_ebpf_traffic(world.now, |n| (n == number).then(|| passed.clone()))
+        .backends[0];
     assert_eq!((after.packets, after.bytes), (before.packets + 5, before.bytes + 500));
     assert_eq!((after.return_packets, after.return_bytes, after.new_flows), (2, 200, 1));
     assert!(
@@ -164,7 +165,7 @@ fn ebpf_counters_are_added_to_engine_counters() {
     // Once the flows have been idle for a few seconds, they no longer count towards the estimated
     // number of active flows.
     world.advance_seconds(9);
-    let later = world.engine.counters_with_offloaded(world.now, |_| Some(passed.clone())).backends[0];
+    let later = world.engine.counters_including_ebpf_traffic(world.now, |_| Some(passed.clone())).backends[0];
     assert_eq!(later.active_flows, 0);
 }
 
@@ -199,7 +200,7 @@ proptest! {
         let protocol = if udp { Protocol::Udp } else { Protocol::Tcp };
         let mut service = service_plan(mode, false, protocol, 2);
         service.dead_backend_policy = DeadBackendPolicy::Rehash;
-        let cache = MockCache::default();
+        let cache = MockFlowCache::default();
         // The flow table is small so that flows get evicted.
         let mut world = TestNode::with_limits(vec![service.clone()], 5, 1_000_000);
         world.engine.set_flow_cache(Box::new(cache.clone()));

@@ -17,13 +17,13 @@ use crate::time::BootTime;
 /// The SNAT bindings (address and port) that the mock eBPF program has in use. Each binding maps to
 /// the state and version of its flow. A binding that is only reserved maps to `None`.
 #[derive(Debug, Default)]
-struct CacheContents {
+struct MockFlowCacheContents {
     snat_bindings: HashMap<BackendKey, Option<(u8, u8)>>,
     rejected_count: u32,
 }
 
 #[derive(Clone, Debug, Default)]
-struct MockEbpfProgram(Arc<Mutex<CacheContents>>);
+struct MockEbpfProgram(Arc<Mutex<MockFlowCacheContents>>);
 
 impl FlowCache for MockEbpfProgram {
     fn insert_flow(&mut self, flow: &Flow, _hash: u32) {

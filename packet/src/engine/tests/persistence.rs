@@ -170,7 +170,7 @@ fn standby_learns_the_entries_from_flows_and_from_a_full_synchronisation() {
     let dump: Vec<_> = records.into_iter().map(FlowUpdate::Tracked).collect();
     for (standby, updates) in [(&mut live, outbox.take()), (&mut late, dump)] {
         standby.set_lease(false, false);
-        assert_eq!(standby.engine.adopt_flow_updates(&updates, 1, standby.now).rejected, 0);
+        assert_eq!(standby.engine.apply_flow_updates_from_peer(&updates, 1, standby.now).rejected, 0);
         standby.advance_seconds(PERSISTENCE_TIMEOUT_SECS - 1);
         for n in 0..1500 {
             assert_eq!(persisted_backend(standby, nth_client(n)), Some(n % 3 + 1), "client {n}");

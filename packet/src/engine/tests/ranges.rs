@@ -147,14 +147,14 @@ fn flow_updates_include_the_destination_port() {
             owner.send_frame(&request_to_port(Protocol::Tcp, false, port).build()).expect_sent();
             ways.push((port, there.src, there.dst));
         }
-        let adopted = standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+        let adopted = standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
         assert_eq!((adopted.applied, adopted.rejected), (50, 0));
         // Close one flow. The update to the standby identifies the flow by its SNAT address and
         // port.
         owner
             .send_frame(&request_to_port(Protocol::Tcp, false, PORT_RANGE.0).flags(RST).build())
             .expect_sent();
-        standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
+        standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
         let open = standby.engine.flows(&FlowFilter::default(), 100, standby.now);
         assert_eq!(open.iter().filter(|f| f.state != "closing").count(), 49);
         assert!(open.iter().any(|f| (f.port, f.state) == (PORT_RANGE.0, "closing")));

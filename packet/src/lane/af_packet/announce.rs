@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::command::EngineThreadShared;
+use super::command::EngineThreadSharedState;
 use crate::announce::{Announcement, Announcer};
-use crate::engine::{AddressConflict, LeaseCondition, LeasePermission, OwnedAddress};
+use crate::engine::{AddressConflict, LeasePermission, LeaseRequiredToSend, OwnedAddress};
 use crate::lease::LeaseTable;
 use crate::plan::MAX_GROUPS;
 use crate::port::Port;
@@ -90,7 +90,7 @@ impl Announcements {
     }
 
     /// Starts announcing the addresses of the VIP groups that the daemon has requested.
-    pub fn start_requested_groups(&mut self, shared: &EngineThreadShared, now: BootTime) {
+    pub fn start_announcing_requested_vip_groups(&mut self, shared: &EngineThreadSharedState, now: BootTime) {
         shared.take_announcements(|cell| {
             for (group, lists) in &self.addresses {
                 if *group as usize % MAX_GROUPS != cell {
@@ -156,7 +156,7 @@ impl Announcements {
         now: BootTime,
         leases: &LeaseTable,
         mac: impl Fn(Port) -> Option<[u8; 6]>,
-        mut send: impl FnMut(Port, LeaseCondition, Vec<u8>),
+        mut send: impl FnMut(Port, LeaseRequiredToSend, Vec<u8>),
     ) {
         for &port in self.interface_ports {
             let schedule = &mut self.schedules[port as usize];
@@ -164,9 +164,9 @@ impl Announcements {
                 continue;
             }
             let Some(mac) = mac(port) else { continue };
-            schedule.collect_due(now, &mut self.due_announcements);
+            schedule.collect_due_announcements(now, &mut self.due_announcements);
             for announcement in self.due_announcements.drain(..) {
-                let lease_condition = LeaseCondition {
+                let lease_condition = LeaseRequiredToSend {
                     vip_group_id: announcement.vip_group_id,
                     permission: LeasePermission::Respond,
                 };
@@ -204,13 +204,13 @@ mod tests {
 
     struct AnnouncementFixture {
         announcements: Announcements,
-        engine_thread_state: EngineThreadShared,
+        engine_thread_state: EngineThreadSharedState,
     }
 
     impl AnnouncementFixture {
         fn new() -> AnnouncementFixture {
             let mut announcements = Announcements::new(
-                Port::ports_for_inside_network_count(1),
+                Port::service_and_inside_ports(1),
                 crate::announce::DEFAULT_REFRESH_INTERVAL,
             );
             announcements.set_addresses(
@@ -232,7 +232,7 @@ mod tests {
             );
             AnnouncementFixture {
                 announcements,
-                engine_thread_state: EngineThreadShared::new(
+                engine_thread_state: EngineThreadSharedState::new(
                     EventFd::new().unwrap(),
                     std::sync::Arc::default(),
                 ),
@@ -265,14 +265,14 @@ mod tests {
         b.set_lease(8, time_at_ms(100_000));
         assert_eq!(b.collect_due_frames(time_at_ms(1)), []);
         b.engine_thread_state.request_announcement(7);
-        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
+        b.announcements.start_announcing_requested_vip_groups(&b.engine_thread_state, time_at_ms(1));
         // One ARP request and one ARP reply are sent on each interface.
         assert_eq!(
             b.collect_due_frames(time_at_ms(1)),
             [(Port::Service, 7), (Port::Service, 7), (Port::Inside, 7), (Port::Inside, 7)]
         );
         b.engine_thread_state.request_announcement(8);
-        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(2));
+        b.announcements.start_announcing_requested_vip_groups(&b.engine_thread_state, time_at_ms(2));
         assert_eq!(b.collect_due_frames(time_at_ms(2)).len(), 4);
     }
 
@@ -281,7 +281,7 @@ mod tests {
         let mut b = AnnouncementFixture::new();
         b.set_lease(7, time_at_ms(1000));
         b.engine_thread_state.request_announcement(7);
-        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
+        b.announcements.start_announcing_requested_vip_groups(&b.engine_thread_state, time_at_ms(1));
         assert_eq!(b.collect_due_frames(time_at_ms(1)).len(), 4);
         assert_eq!(b.collect_due_frames(time_at_ms(1500)), []);
         b.set_lease(7, time_at_ms(100_000));
@@ -299,7 +299,7 @@ mod tests {
             "a group that was never announced must not be scheduled"
         );
         b.engine_thread_state.request_announcement(7);
-        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
+        b.announcements.start_announcing_requested_vip_groups(&b.engine_thread_state, time_at_ms(1));
         while let Some(next) = b.announcements.next_deadline().filter(|next| *next < time_at_ms(40_000)) {
             b.collect_due_frames(next);
             // In the first seconds after a failover, announcements are already sent at the minimum
@@ -328,7 +328,7 @@ mod tests {
         b.set_lease(7, time_at_ms(100_000));
         b.set_lease(8, time_at_ms(100_000));
         b.engine_thread_state.request_announcement(7);
-        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
+        b.announcements.start_announcing_requested_vip_groups(&b.engine_thread_state, time_at_ms(1));
         while b.announcements.next_deadline().is_some_and(|next| next < time_at_ms(10_000)) {
             let next = b.announcements.next_deadline().unwrap();
             b.collect_due_frames(next);
@@ -344,7 +344,7 @@ mod tests {
         let mut b = AnnouncementFixture::new();
         b.set_lease(7, time_at_ms(100_000));
         b.engine_thread_state.request_announcement(7);
-        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
+        b.announcements.start_announcing_requested_vip_groups(&b.engine_thread_state, time_at_ms(1));
         b.announcements.set_addresses(
             vec![OwnedAddress {
                 vip_group_id: 7,

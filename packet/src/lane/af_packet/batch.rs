@@ -5,7 +5,7 @@ use std::io;
 use super::ring::RingSlot;
 use super::socket::PacketSocket;
 use super::sys::FrameBuffer;
-use crate::engine::LeaseCondition;
+use crate::engine::LeaseRequiredToSend;
 use crate::lane::virtio_net::VNET_HDR_LEN;
 use crate::lease::LeaseTable;
 use crate::port::Port;
@@ -31,7 +31,7 @@ pub struct TxBatch {
 #[derive(Debug)]
 struct BatchEntry {
     egress: Port,
-    lease_condition: LeaseCondition,
+    lease_condition: LeaseRequiredToSend,
     storage: FrameStorage,
 }
 
@@ -74,7 +74,7 @@ impl TxBatch {
         ingress: Port,
         slot: RingSlot,
         egress: Port,
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
     ) {
         self.items.push(BatchEntry {
             egress,
@@ -84,7 +84,7 @@ impl TxBatch {
     }
 
     /// Adds a complete frame without offload metadata.
-    pub fn push_frame(&mut self, frame: &[u8], egress: Port, lease_condition: LeaseCondition) {
+    pub fn push_frame(&mut self, frame: &[u8], egress: Port, lease_condition: LeaseRequiredToSend) {
         let start = self.copied_frame_bytes.len();
         self.copied_frame_bytes.extend_from_slice(&[0; VNET_HDR_LEN]);
         self.copied_frame_bytes.extend_from_slice(frame);
@@ -96,7 +96,12 @@ impl TxBatch {
     }
 
     /// Adds a frame that is already preceded by its virtio-net header.
-    pub fn push_with_vnet_header(&mut self, bytes: &[u8], egress: Port, lease_condition: LeaseCondition) {
+    pub fn push_with_vnet_header(
+        &mut self,
+        bytes: &[u8],
+        egress: Port,
+        lease_condition: LeaseRequiredToSend,
+    ) {
         let start = self.copied_frame_bytes.len();
         self.copied_frame_bytes.extend_from_slice(bytes);
         self.items.push(BatchEntry {

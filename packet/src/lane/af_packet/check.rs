@@ -164,7 +164,7 @@ fn check_interface(link: &Link, snapshot: &NetworkSnapshot, findings: &mut Vec<P
         );
     }
     if let Some(limit) = neighbour_table_limit().filter(|limit| *limit < ipv4_network_size(link, snapshot)) {
-        let wanted = ipv4_network_size(link, snapshot).min(MAX_ADVISED_NEIGHBOURS);
+        let wanted = ipv4_network_size(link, snapshot).min(MAX_RECOMMENDED_NEIGHBOUR_TABLE_SIZE);
         add(
             Severity::Note,
             format!(
@@ -203,7 +203,7 @@ const FORWARDING_SYSCTLS: [(&str, &str, &str); 3] =
 const RECOMMENDED_SYSCTL_FILE: &str = "/etc/sysctl.d/99-zz-komainu.conf";
 /// The largest neighbour table size to recommend. Networks rarely have more hosts, and each entry
 /// takes about 500 bytes of kernel memory.
-const MAX_ADVISED_NEIGHBOURS: u64 = 65_536;
+const MAX_RECOMMENDED_NEIGHBOUR_TABLE_SIZE: u64 = 65_536;
 
 /// Formats a sysctl name for sysctl(8) and sysctl.d(5). Slashes are used as separators if the
 /// interface name contains a dot.

@@ -10,13 +10,13 @@ use arc_swap::ArcSwapOption;
 use crossbeam_channel::Sender;
 use nix::sys::eventfd::EventFd;
 
-use super::filter::FilterSpec;
+use super::filter::SocketFilterSpec;
 use super::flow_sync::FlowSyncRequest;
 use crate::announce::ConflictLog;
 use crate::counters::Counters;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lane::api::DataPathError;
-use crate::lane::host::checks::TunnelledChecks;
+use crate::lane::host::checks::TunnelledHealthCheckRegistry;
 use crate::lease::LeaseTable;
 use crate::plan::MAX_GROUPS;
 use crate::tables::ForwardingTables;
@@ -33,7 +33,7 @@ pub enum EngineCommand {
         /// The compiled forwarding tables.
         tables: Arc<ForwardingTables>,
         /// The frames that the socket filter must accept.
-        filter_spec: FilterSpec,
+        filter_spec: SocketFilterSpec,
         /// The addresses that other hosts use as their gateway (inside VIPs).
         gateway_addresses: HashSet<IpAddr>,
         /// The channel for the reply.
@@ -53,7 +53,7 @@ pub enum EngineCommand {
 
 /// State that the data path's handle shares with the engine thread.
 #[derive(Debug)]
-pub struct EngineThreadShared {
+pub struct EngineThreadSharedState {
     /// The leases, which the heartbeat thread writes and the engine reads for every frame.
     pub leases: Arc<LeaseTable>,
     /// Wakes the engine thread.
@@ -77,16 +77,16 @@ pub struct EngineThreadShared {
     /// Address conflicts: other hosts that have claimed our addresses.
     pub address_conflicts: ConflictLog,
     /// Health checks that are sent through tunnels.
-    pub tunnelled_checks: TunnelledChecks,
+    pub tunnelled_checks: TunnelledHealthCheckRegistry,
     /// A bitmap of the VIP groups whose addresses must be announced, indexed by `id % MAX_GROUPS`.
     /// Setting a bit never blocks, and repeated requests merge into one announcement.
     pending_announcements: [AtomicU64; MAX_GROUPS / 64],
 }
 
-impl EngineThreadShared {
+impl EngineThreadSharedState {
     /// Creates the shared state for an engine thread that is about to start.
-    pub fn new(wake: EventFd, leases: Arc<LeaseTable>) -> EngineThreadShared {
-        EngineThreadShared {
+    pub fn new(wake: EventFd, leases: Arc<LeaseTable>) -> EngineThreadSharedState {
+        EngineThreadSharedState {
             leases,
             wake_fd: wake,
             stop_requested: AtomicBool::new(false),
@@ -97,7 +97,7 @@ impl EngineThreadShared {
             health_change_waker: OnceLock::new(),
             duplicate_forwarding_filter_error: ArcSwapOption::empty(),
             address_conflicts: ConflictLog::default(),
-            tunnelled_checks: TunnelledChecks::default(),
+            tunnelled_checks: TunnelledHealthCheckRegistry::default(),
             pending_announcements: Default::default(),
         }
     }
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn repeated_announcement_requests_are_merged() {
-        let shared = EngineThreadShared::new(EventFd::new().unwrap(), Arc::default());
+        let shared = EngineThreadSharedState::new(EventFd::new().unwrap(), Arc::default());
         for group in [3, 3, 200, 256 + 70] {
             shared.request_announcement(group);
         }

@@ -18,7 +18,7 @@ const MAX_FILTER_ADDRESSES: usize = 200;
 
 /// Describes the frames that the socket filter accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FilterSpec {
+pub struct SocketFilterSpec {
     /// Whether any frames are accepted. Without a forwarding plan not even ARP is accepted.
     accepts_frames: bool,
     /// The accepted destination addresses: VIPs, inside VIPs and SNAT addresses.
@@ -45,10 +45,11 @@ pub(super) struct BackendReplyMatch {
     pub(super) source: IpAddr,
 }
 
-impl FilterSpec {
+impl SocketFilterSpec {
     /// Returns a filter specification that accepts the frames that the forwarding plan needs.
-    pub fn for_plan(plan: &ForwardingPlan) -> FilterSpec {
-        let mut filter_spec = FilterSpec { accepts_frames: !plan.groups.is_empty(), ..FilterSpec::default() };
+    pub fn for_plan(plan: &ForwardingPlan) -> SocketFilterSpec {
+        let mut filter_spec =
+            SocketFilterSpec { accepts_frames: !plan.groups.is_empty(), ..SocketFilterSpec::default() };
         for group in &plan.groups {
             filter_spec.local_addresses.extend(group.local_addresses());
             // Leave out a VIP that has local delivery and no load-balanced service. Only the host's
@@ -73,8 +74,8 @@ impl FilterSpec {
     }
 
     /// Returns a filter specification that accepts every frame that `self` or `other` accepts.
-    pub fn union(&self, other: &FilterSpec) -> FilterSpec {
-        FilterSpec {
+    pub fn union(&self, other: &SocketFilterSpec) -> SocketFilterSpec {
+        SocketFilterSpec {
             accepts_frames: self.accepts_frames || other.accepts_frames,
             destinations: self.destinations.union(&other.destinations).copied().collect(),
             local_addresses: self.local_addresses.union(&other.local_addresses).copied().collect(),
@@ -104,7 +105,7 @@ impl FilterSpec {
         }
         if !via_punt_device {
             // Frames for other hosts arrive if the interface is in promiscuous mode.
-            p.load(LoadWidth::Byte, ancillary_offset(libc::SKF_AD_PKTTYPE));
+            p.load(LoadWidth::Byte, bpf_ancillary_data_offset(libc::SKF_AD_PKTTYPE));
             p.ret_if_equal(PACKET_OTHERHOST, DROP);
         }
         p.ret_if_vlan_tagged(DROP);
@@ -177,7 +178,7 @@ pub(super) const ETHERTYPE_IPV6: u16 = 0x86dd;
 const PROTOCOL_ICMP: u8 = 1;
 const PROTOCOL_ICMPV6: u8 = 58;
 
-fn ancillary_offset(which: i32) -> u32 {
+fn bpf_ancillary_data_offset(which: i32) -> u32 {
     (libc::SKF_AD_OFF + which) as u32
 }
 
@@ -243,9 +244,9 @@ impl ClassicBpfBuilder {
     /// Returns `value` for frames with a VLAN tag, which belong to another network. VLAN ID 0 only
     /// carries a priority and counts as untagged (IEEE 802.1Q §9.6).
     pub(super) fn ret_if_vlan_tagged(&mut self, value: u32) {
-        self.load(LoadWidth::Byte, ancillary_offset(libc::SKF_AD_VLAN_TAG_PRESENT));
+        self.load(LoadWidth::Byte, bpf_ancillary_data_offset(libc::SKF_AD_VLAN_TAG_PRESENT));
         self.skip_if_equal(0, 3);
-        self.load(LoadWidth::Byte, ancillary_offset(libc::SKF_AD_VLAN_TAG));
+        self.load(LoadWidth::Byte, bpf_ancillary_data_offset(libc::SKF_AD_VLAN_TAG));
         self.skip_unless_any_bit(0x0fff, 1);
         self.ret(value);
     }
@@ -329,11 +330,11 @@ pub(super) mod tests {
             let code = u32::from(i.code);
             match code & 7 {
                 libc::BPF_LD => {
-                    a = if i.k == ancillary_offset(libc::SKF_AD_PKTTYPE) {
+                    a = if i.k == bpf_ancillary_data_offset(libc::SKF_AD_PKTTYPE) {
                         pkttype
-                    } else if i.k == ancillary_offset(libc::SKF_AD_VLAN_TAG_PRESENT) {
+                    } else if i.k == bpf_ancillary_data_offset(libc::SKF_AD_VLAN_TAG_PRESENT) {
                         u32::from(vlan.is_some())
-                    } else if i.k == ancillary_offset(libc::SKF_AD_VLAN_TAG) {
+                    } else if i.k == bpf_ancillary_data_offset(libc::SKF_AD_VLAN_TAG) {
                         u32::from(vlan.unwrap_or(0))
                     } else {
                         let len = match code & 0x18 {
@@ -398,19 +399,19 @@ pub(super) mod tests {
         f
     }
 
-    fn make_filter_spec(destinations: &[&str], sources: &[&str]) -> FilterSpec {
+    fn make_filter_spec(destinations: &[&str], sources: &[&str]) -> SocketFilterSpec {
         let set = |l: &[&str]| l.iter().map(|a| a.parse().unwrap()).collect();
-        FilterSpec {
+        SocketFilterSpec {
             accepts_frames: true,
             destinations: set(destinations),
             sources: set(sources),
-            ..FilterSpec::default()
+            ..SocketFilterSpec::default()
         }
     }
 
     #[test]
     fn filter_drops_everything_without_a_plan() {
-        let p = FilterSpec::for_plan(&ForwardingPlan::default()).to_bpf_program(false);
+        let p = SocketFilterSpec::for_plan(&ForwardingPlan::default()).to_bpf_program(false);
         assert_eq!(run_classic_bpf(&p, &arp_frame(), 0, None), DROP);
     }
 
@@ -491,8 +492,12 @@ pub(super) mod tests {
             all_active: false,
             local_delivery: None,
         };
-        let p = FilterSpec::for_plan(&ForwardingPlan { revision: 1, groups: vec![group], services: vec![] })
-            .to_bpf_program(false);
+        let p = SocketFilterSpec::for_plan(&ForwardingPlan {
+            revision: 1,
+            groups: vec![group],
+            services: vec![],
+        })
+        .to_bpf_program(false);
         assert!(p.len() <= libc::BPF_MAXINSNS as usize);
         assert_eq!(run_classic_bpf(&p, &ipv4_frame([1, 2, 3, 4], [9, 9, 9, 9], 6), 0, None), ACCEPT);
         assert_eq!(run_classic_bpf(&p, &ipv6_frame("2001:db8::1", "2001:db8::2", 6, 0), 0, None), DROP);

@@ -31,7 +31,7 @@ impl FlowSyncRequest {
                 let _ = answer.send((records, next));
             }
             FlowSyncRequest::ApplyUpdates(updates, sync_round, answer) => {
-                let _ = answer.send(engine.adopt_flow_updates(&updates, sync_round, now));
+                let _ = answer.send(engine.apply_flow_updates_from_peer(&updates, sync_round, now));
             }
             FlowSyncRequest::RemoveStaleFlows(groups, sync_round, from, answer) => {
                 let _ = answer.send(engine.sweep_stale_flows(&groups, sync_round, from, now));

@@ -15,8 +15,8 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use super::announce;
 use super::batch;
 use super::check;
-use super::command::{EngineCommand, EngineThreadShared, MAX_QUEUED_COMMANDS};
-use super::filter::FilterSpec;
+use super::command::{EngineCommand, EngineThreadSharedState, MAX_QUEUED_COMMANDS};
+use super::filter::SocketFilterSpec;
 use super::flow_sync::FlowSyncRequest;
 use super::kernel_datapath::EbpfFastPath;
 use super::membership;
@@ -36,7 +36,7 @@ use crate::lane::config::AfPacketConfig;
 use crate::lane::fence::{LeaseMap, LocalVipFence};
 use crate::lane::finding::{PreflightFinding, Severity};
 use crate::lane::flow_updates::FlowUpdateReceiver;
-use crate::lane::host::checks::{TunnelledCheckSender, TunnelledChecks};
+use crate::lane::host::checks::{TunnelledCheckSender, TunnelledHealthCheckRegistry};
 use crate::lane::host::device::{HostFrameBuffer, HostTunDevice};
 use crate::lane::host::routes::LocalRoutes;
 use crate::lane::unrouted_packets::UnroutedPacketCounter;
@@ -63,7 +63,7 @@ const CONFLICT_REPORT_DURATION: Duration = Duration::from_secs(60);
 /// The `af_packet` data path. It stops when dropped.
 pub struct AfPacketDataPath {
     config: AfPacketConfig,
-    engine_thread_state: Arc<EngineThreadShared>,
+    engine_thread_state: Arc<EngineThreadSharedState>,
     commands: Sender<EngineCommand>,
     netlink: netlink::NetlinkHandle,
     netlink_watcher: NetlinkWatcher,
@@ -138,7 +138,7 @@ impl AfPacketDataPath {
             .map_err(|e| system("failed to create an eventfd")(e.into()))?;
         let EbpfFastPathComponents { leases, lease_map, fast_path: kernel, ebpf_flow_table_writer: cache } =
             kernel(&net)?;
-        let shared = Arc::new(EngineThreadShared::new(wake, leases));
+        let shared = Arc::new(EngineThreadSharedState::new(wake, leases));
         let (commands, receiver) = bounded(MAX_QUEUED_COMMANDS);
         let lease_map_fd = lease_map.as_ref().ok().and_then(|fd| fd.try_clone().ok());
         let (port, host) = match create_tun_device_and_routes(&config, &shared, &net, lease_map) {
@@ -218,7 +218,7 @@ impl EbpfFastPathComponents {
 /// manages the routes to this device.
 fn create_tun_device_and_routes(
     config: &AfPacketConfig,
-    shared: &EngineThreadShared,
+    shared: &EngineThreadSharedState,
     net: &netlink::NetlinkHandle,
     lease_map: Result<OwnedFd, String>,
 ) -> std::io::Result<(HostTunDevice, LocalRoutes)> {
@@ -241,7 +241,7 @@ fn create_tun_device_and_routes(
 /// Opens the sockets and creates the engine, ready for the engine thread to run.
 fn build_engine_thread(
     config: &AfPacketConfig,
-    shared: &Arc<EngineThreadShared>,
+    shared: &Arc<EngineThreadSharedState>,
     commands: Receiver<EngineCommand>,
     net: &netlink::NetlinkHandle,
     host: Option<HostTunDevice>,
@@ -249,7 +249,7 @@ fn build_engine_thread(
     cache: Option<Box<dyn FlowCache>>,
 ) -> Result<EngineThread, DataPathError> {
     let snapshot = net.snapshot();
-    let filter_spec = FilterSpec::default();
+    let filter_spec = SocketFilterSpec::default();
     let mut sockets = batch::PortSockets::default();
     let mut indices = [None; Port::MAX_INTERFACES];
     let mut missing = None;
@@ -308,7 +308,7 @@ fn build_engine_thread(
         kernel.on_next_hops_changed(&engine, &hops, BootTime::now());
     }
     shared.iteration_started_at.store(BootTime::now().0, Ordering::Relaxed);
-    let ports = Port::ports_for_inside_network_count(config.inside_interfaces.len());
+    let ports = Port::service_and_inside_ports(config.inside_interfaces.len());
     Ok(EngineThread {
         shared_state: Arc::clone(shared),
         commands,
@@ -356,9 +356,9 @@ impl PacketDataPath for AfPacketDataPath {
             Err(_) => plan.groups.iter_mut().for_each(|group| group.local_delivery = None),
         }
         let revision = plan.revision;
-        let filter_spec = FilterSpec::for_plan(&plan);
+        let filter_spec = SocketFilterSpec::for_plan(&plan);
         let gateway_addresses = plan.groups.iter().flat_map(|g| g.inside_vips.iter().copied()).collect();
-        let compiled = engine::compile_plan(plan, Some(&tables))
+        let compiled = engine::compile_forwarding_tables(plan, Some(&tables))
             .map_err(|e| DataPathError::InvalidPlan { revision, reason: e.to_string() })?;
         let compiled = Arc::new(compiled);
         let (answer, answered) = bounded(1);
@@ -520,7 +520,7 @@ impl PacketDataPath for AfPacketDataPath {
         self.local_routes.as_ref().ok().map(LocalRoutes::tun_ifindex)
     }
 
-    fn tunnelled_health_checks(&self) -> Option<&TunnelledChecks> {
+    fn tunnelled_health_checks(&self) -> Option<&TunnelledHealthCheckRegistry> {
         self.local_routes.is_ok().then_some(&self.engine_thread_state.tunnelled_checks)
     }
 

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::engine::LeaseCondition;
+use crate::engine::LeaseRequiredToSend;
 use crate::port::Port;
 use crate::time::BootTime;
 
@@ -31,7 +31,7 @@ pub struct QueuedFrame {
     /// it is known.
     pub bytes: Vec<u8>,
     /// The lease that must be valid when the frame is sent.
-    pub lease_condition: LeaseCondition,
+    pub lease_condition: LeaseRequiredToSend,
 }
 
 /// The queues of frames that are waiting for neighbour resolution.
@@ -147,8 +147,8 @@ mod tests {
     use super::*;
     use crate::engine::LeasePermission;
 
-    const LEASE_CONDITION: LeaseCondition =
-        LeaseCondition { vip_group_id: 1, permission: LeasePermission::Forward };
+    const LEASE_CONDITION: LeaseRequiredToSend =
+        LeaseRequiredToSend { vip_group_id: 1, permission: LeasePermission::Forward };
 
     fn make_queued_frame(tag: u8) -> QueuedFrame {
         QueuedFrame { bytes: vec![tag; 100], lease_condition: LEASE_CONDITION }

@@ -70,9 +70,9 @@ pub enum SlotSize {
 /// A frame in the ring, valid until [`RxRing::release_slots`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingSlot {
-    /// Offset of the frame's first byte in the mapping, or in [`LargeFrames::bytes`].
+    /// Offset of the frame's first byte in the mapping, or in [`OversizedFrameBuffer::bytes`].
     frame_offset: usize,
-    /// Whether the frame is stored in [`LargeFrames::bytes`] instead of the mapping.
+    /// Whether the frame is stored in [`OversizedFrameBuffer::bytes`] instead of the mapping.
     is_large: bool,
     /// The number of bytes of the frame that are stored.
     len: usize,
@@ -92,7 +92,7 @@ impl RingSlot {
 /// Holds the received frames that were too large for their ring slots and had to be read from the
 /// socket.
 #[derive(Debug)]
-struct LargeFrames {
+struct OversizedFrameBuffer {
     socket: OwnedFd,
     /// The frames, each preceded by its virtio-net header. The buffer grows to the size of the
     /// largest batch.
@@ -102,7 +102,7 @@ struct LargeFrames {
     used: usize,
 }
 
-impl LargeFrames {
+impl OversizedFrameBuffer {
     /// Reads the next queued frame, which has `len` bytes, and returns its offset. Returns `None`
     /// if the frame cannot be read completely. The frame always leaves the queue, so the queue
     /// stays in step with the ring.
@@ -126,7 +126,7 @@ pub struct RxRing {
     slot_count: usize,
     slots_per_block: usize,
     slot_bytes: usize,
-    large_frames: LargeFrames,
+    large_frames: OversizedFrameBuffer,
     /// The index of the next slot to check for a frame.
     next_slot: usize,
     /// The number of ring slots that user space has read but not yet returned to the kernel. They
@@ -162,7 +162,11 @@ impl RxRing {
             slot_count: slots,
             slots_per_block,
             slot_bytes: slot_bytes(slots_per_block),
-            large_frames: LargeFrames { socket: fd.try_clone_to_owned()?, bytes: Vec::new(), used: 0 },
+            large_frames: OversizedFrameBuffer {
+                socket: fd.try_clone_to_owned()?,
+                bytes: Vec::new(),
+                used: 0,
+            },
             next_slot: 0,
             unreleased_slots: 0,
         })

@@ -20,8 +20,8 @@ use nix::sys::time::TimeSpec;
 use super::announce::Announcements;
 use super::batch::{MAX_BATCH_FRAMES, PortSockets, TxBatch};
 use super::check;
-use super::command::{EngineCommand, EngineThreadShared};
-use super::filter::FilterSpec;
+use super::command::{EngineCommand, EngineThreadSharedState};
+use super::filter::SocketFilterSpec;
 use super::kernel_datapath::EbpfFastPath;
 use super::membership::MulticastMemberships;
 use super::neighbour_queue::{NeighbourQueue, QueuedFrame};
@@ -31,7 +31,7 @@ use super::stack_guard::DuplicateForwardingFilter;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::drops::Reason;
-use crate::engine::{Engine, FrameMut, LeaseCondition, Verdict};
+use crate::engine::{Engine, FrameMut, LeaseRequiredToSend, Verdict};
 use crate::lane::api::DataPathError;
 use crate::lane::config::InterfaceNames;
 use crate::lane::host::checks::TunnelledCheckSender;
@@ -59,7 +59,7 @@ const ITERATIONS_PER_TUN_POLL: u32 = 4;
 
 /// The state of the engine thread.
 pub struct EngineThread {
-    pub(super) shared_state: Arc<EngineThreadShared>,
+    pub(super) shared_state: Arc<EngineThreadSharedState>,
     pub(super) commands: Receiver<EngineCommand>,
     pub(super) netlink: netlink::NetlinkHandle,
     pub(super) engine: Engine,
@@ -81,7 +81,7 @@ pub struct EngineThread {
     pub(super) iterations_since_tun_poll: u32,
     pub(super) next_hops: NextHopResolver,
     pub(super) rx_ring_slot_count: usize,
-    pub(super) filter_spec: FilterSpec,
+    pub(super) filter_spec: SocketFilterSpec,
     /// The tc filter that hides forwarded frames from the host's network stack. It is `None` when
     /// the eBPF fast path runs at the tc hook, because the frames then never reach the stack.
     pub(super) duplicate_forwarding_filter: Option<DuplicateForwardingFilter>,
@@ -106,7 +106,7 @@ pub struct DataPathCounters {
 }
 
 /// Clears the `alive` flag when the thread exits, even if it panics.
-struct ClearAliveFlagOnExit(Arc<EngineThreadShared>);
+struct ClearAliveFlagOnExit(Arc<EngineThreadSharedState>);
 
 impl Drop for ClearAliveFlagOnExit {
     fn drop(&mut self) {
@@ -145,7 +145,7 @@ impl EngineThread {
         while let Ok(command) = self.commands.try_recv() {
             self.execute_command(command, now);
         }
-        self.announcements.start_requested_groups(&self.shared_state, now);
+        self.announcements.start_announcing_requested_vip_groups(&self.shared_state, now);
         if self.netlink.snapshot_generation() != self.next_hops.network_snapshot().generation
             || self.reopen_sockets_at.is_some_and(|t| t <= now)
             || self.reattach_fast_path_at.is_some_and(|t| t <= now)
@@ -226,7 +226,7 @@ impl EngineThread {
     fn install_tables(
         &mut self,
         tables: Arc<ForwardingTables>,
-        filter_spec: FilterSpec,
+        filter_spec: SocketFilterSpec,
         gateway_addresses: HashSet<IpAddr>,
         now: BootTime,
     ) -> Result<(), DataPathError> {
@@ -469,7 +469,7 @@ impl EngineThread {
     }
 
     /// Sends the reply that the engine has generated.
-    fn send_reply(&mut self, egress: Port, lease_condition: LeaseCondition) {
+    fn send_reply(&mut self, egress: Port, lease_condition: LeaseRequiredToSend) {
         let reply = self.engine.reply_frame();
         if is_addressed_to_host(reply, own_mac(&self.engine, egress)) {
             let reply = reply.to_vec();
@@ -490,7 +490,7 @@ impl EngineThread {
         &mut self,
         egress: Port,
         next_hop: Option<IpAddr>,
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
         now: BootTime,
     ) {
         let mut queue_full_drops = 0;
@@ -707,7 +707,12 @@ pub(super) struct HostStackFrameSender<'a> {
 }
 
 impl HostStackFrameSender<'_> {
-    pub(super) fn deliver(self, frame: &[u8], head: &[u8; VNET_HDR_LEN], lease_condition: LeaseCondition) {
+    pub(super) fn deliver(
+        self,
+        frame: &[u8],
+        head: &[u8; VNET_HDR_LEN],
+        lease_condition: LeaseRequiredToSend,
+    ) {
         let HostStackFrameSender { host_port: host, engine, next_hops: hops } = self;
         let delivered = match host {
             Some(host) => host.deliver(frame, head, lease_condition, engine, hops),
@@ -747,7 +752,7 @@ pub(super) fn prepend_vnet_header(head: &[u8; VNET_HDR_LEN], frame: &[u8]) -> Ve
 pub fn open_socket(
     attachment: &SocketInterface<'_>,
     ring_slots: usize,
-    filter_spec: &FilterSpec,
+    filter_spec: &SocketFilterSpec,
 ) -> Result<PacketSocket, DataPathError> {
     let socket = PacketSocket::open(attachment, ring_slots)?;
     socket.set_filter(filter_spec).map_err(|source| DataPathError::SystemCall {

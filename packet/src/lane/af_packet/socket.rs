@@ -18,7 +18,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::filter::FilterSpec;
+use super::filter::SocketFilterSpec;
 use super::ring::{RingSlot, RxRing, SlotSize};
 use super::sys::{self, FrameBuffer, SendBatch};
 use crate::lane::api::DataPathError;
@@ -82,7 +82,7 @@ impl PacketSocket {
         ))?;
         option(libc::PACKET_IGNORE_OUTGOING, 1)
             .map_err(failed("failed to enable PACKET_IGNORE_OUTGOING (needs Linux 4.20)"))?;
-        let mut nothing = FilterSpec::default().to_bpf_program(false);
+        let mut nothing = SocketFilterSpec::default().to_bpf_program(false);
         sys::attach_filter(fd.as_fd(), &mut nothing).map_err(failed("failed to attach the socket filter"))?;
         let via_punt_device = listen != index;
         // Small ring slots are enough for the TAP device. Few large frames arrive there, because
@@ -141,7 +141,7 @@ impl PacketSocket {
     ///
     /// # Errors
     /// The kernel rejects the filter.
-    pub fn set_filter(&self, filter_spec: &FilterSpec) -> io::Result<()> {
+    pub fn set_filter(&self, filter_spec: &SocketFilterSpec) -> io::Result<()> {
         sys::attach_filter(self.fd.as_fd(), &mut filter_spec.to_bpf_program(self.receives_from_tap_device))
     }
 

@@ -14,7 +14,7 @@
 use std::net::IpAddr;
 
 use super::filter::{
-    BackendReplyMatch, ClassicBpfBuilder, ETHERTYPE_IPV4, ETHERTYPE_IPV6, FilterSpec, LoadWidth,
+    BackendReplyMatch, ClassicBpfBuilder, ETHERTYPE_IPV4, ETHERTYPE_IPV6, LoadWidth, SocketFilterSpec,
 };
 use crate::netlink::NetworkSnapshot;
 use crate::netlink::traffic_control::{self, Direction};
@@ -40,7 +40,7 @@ const IPV6_HEADER_LEN: u32 = 40;
 #[derive(Debug, Default)]
 pub struct DuplicateForwardingFilter {
     attached_ifindexes: Vec<u32>,
-    filter_spec_and_host_addresses: (FilterSpec, Vec<IpAddr>),
+    filter_spec_and_host_addresses: (SocketFilterSpec, Vec<IpAddr>),
 }
 
 impl DuplicateForwardingFilter {
@@ -50,7 +50,7 @@ impl DuplicateForwardingFilter {
     /// Returns a message that explains why no filter is attached. The next change tries again.
     pub fn update_tc_filters(
         &mut self,
-        filter_spec: &FilterSpec,
+        filter_spec: &SocketFilterSpec,
         snapshot: &NetworkSnapshot,
         interfaces: Vec<u32>,
     ) -> Result<(), String> {
@@ -105,7 +105,10 @@ impl Drop for DuplicateForwardingFilter {
 
 /// Generates a filter that drops two kinds of packet: packets for the data path's addresses, and
 /// replies from backends to clients. Packets for the host's addresses (`own`) always pass.
-fn build_duplicate_forwarding_filter(filter_spec: &FilterSpec, own: &[IpAddr]) -> Vec<libc::sock_filter> {
+fn build_duplicate_forwarding_filter(
+    filter_spec: &SocketFilterSpec,
+    own: &[IpAddr],
+) -> Vec<libc::sock_filter> {
     let mut p = ClassicBpfBuilder::default();
     p.ret_if_vlan_tagged(TC_ACTION_PASS);
     p.load(LoadWidth::HalfWord, 12);
@@ -200,7 +203,7 @@ mod tests {
         six.backends[0].address = "2001:db8:1::5".parse().unwrap();
         plan.services.push(six);
         let p = build_duplicate_forwarding_filter(
-            &FilterSpec::for_plan(&plan),
+            &SocketFilterSpec::for_plan(&plan),
             &[HOST_ADDRESS.into(), "2001:db8::1".parse().unwrap()],
         );
 

@@ -79,14 +79,14 @@ impl VipLocalDeliveryPolicy {
 }
 
 /// Returns the word and the bit of a port in a bit set. Mirrors `has_port` in `fence.c`.
-fn port_word_and_mask(protocol: Protocol, port: u16) -> (usize, u64) {
+fn port_bitmap_index_and_mask(protocol: Protocol, port: u16) -> (usize, u64) {
     let bit = usize::from(protocol == Protocol::Udp) << 16 | usize::from(port);
     (bit / 64, 1 << (bit % 64))
 }
 
 fn set_port_range_bits(set: &mut [u64; FENCE_PORT_WORDS], range: PortRange, value: bool) {
     for port in range.first..=range.last {
-        let (word, mask) = port_word_and_mask(range.protocol, port);
+        let (word, mask) = port_bitmap_index_and_mask(range.protocol, port);
         set[word] = if value { set[word] | mask } else { set[word] & !mask };
     }
 }
@@ -111,7 +111,7 @@ mod tests {
     }
 
     fn port_set_contains(set: &[u64], protocol: Protocol, port: u16) -> bool {
-        let (word, mask) = port_word_and_mask(protocol, port);
+        let (word, mask) = port_bitmap_index_and_mask(protocol, port);
         set[word] & mask != 0
     }
 

@@ -50,12 +50,12 @@ struct RegisteredHealthCheck {
 
 /// The running tunnelled health checks, keyed by protocol and source port.
 #[derive(Debug, Default)]
-pub struct TunnelledChecks {
+pub struct TunnelledHealthCheckRegistry {
     has_registered_checks: AtomicBool,
     by_source_port: Mutex<HashMap<(u8, u16), RegisteredHealthCheck>>,
 }
 
-impl TunnelledChecks {
+impl TunnelledHealthCheckRegistry {
     /// Registers a health check that connects from the source port `port` to the VIP `to`. Its
     /// packets are then tunnelled to the backend `server` and to no other backend. `within` is the
     /// check's timeout.
@@ -105,7 +105,11 @@ pub struct TunnelledCheckSender {
 impl TunnelledCheckSender {
     /// Checks whether a frame from this host belongs to a registered health check. If so, sends the
     /// frame through the tunnel to the checked backend and returns `true`.
-    pub fn send_if_health_check(&mut self, checks: &TunnelledChecks, frame: &FrameMut<'_>) -> bool {
+    pub fn send_if_health_check(
+        &mut self,
+        checks: &TunnelledHealthCheckRegistry,
+        frame: &FrameMut<'_>,
+    ) -> bool {
         if !checks.has_registered_checks.load(Ordering::Acquire) {
             return false;
         }
@@ -157,7 +161,7 @@ mod tests {
 
     #[test]
     fn check_matches_only_its_own_protocol_port_and_vip() {
-        let checks = TunnelledChecks::default();
+        let checks = TunnelledHealthCheckRegistry::default();
         let server = TunnelTarget { address: [203, 0, 113, 1].into(), encapsulation: Encapsulation::Ipip };
         let at = |last: u8| SocketAddr::from(([192, 0, 2, last], 80));
         checks.register(Protocol::Tcp, 40_001, at(1), server, Duration::from_secs(60));

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use super::local_addresses::LocalAddresses;
-use crate::engine::{Engine, LeaseCondition};
+use crate::engine::{Engine, LeaseRequiredToSend};
 use crate::lane::fence::LocalVipFence;
 use crate::lane::tun::TunTapDevice;
 use crate::lane::virtio_net::{self, VNET_HDR_LEN};
@@ -151,7 +151,7 @@ impl HostTunDevice {
         &mut self,
         frame: &[u8],
         head: &[u8; VNET_HDR_LEN],
-        lease_condition: LeaseCondition,
+        lease_condition: LeaseRequiredToSend,
         engine: &Engine,
         hops: &dyn NextHopLookup,
     ) -> Result<(), DeliveryError> {

@@ -1,10 +1,10 @@
 //! Rejects connections from local processes to services that cannot serve them.
 
-use crate::engine::{LeaseCondition, LeasePermission};
+use crate::engine::{LeasePermission, LeaseRequiredToSend};
 use crate::netlink::is_proxy_address;
 use crate::plan::{Mode, Protocol};
 use crate::tables::ForwardingTables;
-use crate::wire::{self, DissectedFrame, IpInfo, NetworkLayer, bytes, icmp};
+use crate::wire::{self, DissectedFrame, NetworkLayer, ParsedIpHeaders, bytes, icmp};
 
 /// Builds an ICMP "prohibited" error when this host connects to a `nat-transparent` service. Such a
 /// connection cannot work: the backend would respond directly to the host, and the host's kernel
@@ -16,7 +16,7 @@ pub fn reject_local_transparent_client(
     tables: &ForwardingTables,
     frame: &[u8],
     reaches_proxy: bool,
-) -> Option<(Vec<u8>, LeaseCondition)> {
+) -> Option<(Vec<u8>, LeaseRequiredToSend)> {
     let Ok(DissectedFrame { network_layer: NetworkLayer::Ip(ip), .. }) = wire::dissect(frame) else {
         return None;
     };
@@ -28,11 +28,11 @@ pub fn reject_local_transparent_client(
         return None;
     }
     let lease_condition =
-        LeaseCondition { vip_group_id: service.group_id, permission: LeasePermission::Forward };
+        LeaseRequiredToSend { vip_group_id: service.group_id, permission: LeasePermission::Forward };
     Some((build_icmp_prohibited(frame, &ip), lease_condition))
 }
 
-fn build_icmp_prohibited(frame: &[u8], ip: &IpInfo) -> Vec<u8> {
+fn build_icmp_prohibited(frame: &[u8], ip: &ParsedIpHeaders) -> Vec<u8> {
     let mut answer = bytes::clamped_slice(frame, 0, ip.l3_offset).to_vec();
     icmp::IcmpErrorKind::Prohibited.append_packet(
         ip.dst,

@@ -35,25 +35,25 @@ const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub struct LocalRoutes {
     tun_ifindex: u32,
-    route_thread_state: Arc<RouteThreadShared>,
+    route_thread_state: Arc<RouteThreadSharedState>,
     thread: Thread,
     join_handle: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Debug)]
-struct RouteThreadShared {
+struct RouteThreadSharedState {
     /// The addresses of the active forwarding plan.
     group_addresses: Mutex<Arc<Vec<(IpAddr, AddressRoles)>>>,
     local_addresses: Arc<LocalAddresses>,
     /// Whether the forwarding plan has backends whose health checks go through tunnels.
-    has_tunnelled_checks: AtomicBool,
+    has_tunnelled_health_checks: AtomicBool,
     is_device_deleted: AtomicBool,
     stop_requested: AtomicBool,
 }
 
 /// The state of the thread that maintains the routes.
 struct RouteThread {
-    shared_state: Arc<RouteThreadShared>,
+    shared_state: Arc<RouteThreadSharedState>,
     leases: Arc<LeaseTable>,
     netlink: netlink::NetlinkHandle,
     /// Name of the service interface.
@@ -83,10 +83,10 @@ impl LocalRoutes {
         leases: Arc<LeaseTable>,
         net: netlink::NetlinkHandle,
     ) -> std::io::Result<LocalRoutes> {
-        let shared = Arc::new(RouteThreadShared {
+        let shared = Arc::new(RouteThreadSharedState {
             group_addresses: Mutex::default(),
             local_addresses,
-            has_tunnelled_checks: AtomicBool::new(false),
+            has_tunnelled_health_checks: AtomicBool::new(false),
             is_device_deleted: AtomicBool::new(false),
             stop_requested: AtomicBool::new(false),
         });
@@ -135,7 +135,7 @@ impl LocalRoutes {
         *self.route_thread_state.group_addresses.lock().unwrap_or_else(PoisonError::into_inner) =
             Arc::new(addresses);
         let tunnels = tables.services().iter().any(|service| service.mode.encapsulation().is_some());
-        self.route_thread_state.has_tunnelled_checks.store(tunnels, Ordering::SeqCst);
+        self.route_thread_state.has_tunnelled_health_checks.store(tunnels, Ordering::SeqCst);
         self.wake();
     }
 
@@ -193,7 +193,7 @@ impl RouteThread {
                 rewrite_at = now.plus(ROUTE_REWRITE_INTERVAL);
             }
             if rewrite_all
-                && self.shared_state.has_tunnelled_checks.load(Ordering::SeqCst)
+                && self.shared_state.has_tunnelled_health_checks.load(Ordering::SeqCst)
                 && let Err(error) = self.route_tunnelled_checks(&snapshot)
                 && !std::mem::replace(&mut warned_about_checks, true)
             {

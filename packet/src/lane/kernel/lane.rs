@@ -14,7 +14,7 @@ use super::program::loader::LoadedEbpfProgram;
 use super::program::pins;
 use super::program::sizes::MapCapacities;
 use super::program::tap::SlowPathTapDevice;
-use super::sync::FastPathSync;
+use super::sync::EbpfFastPathManager;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
@@ -23,7 +23,7 @@ use crate::lane::api::DuplicateKernelForwarding;
 use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
 use crate::lane::config::AfPacketConfig;
 use crate::lane::finding::{PreflightFinding, Severity};
-use crate::lane::host::checks::TunnelledChecks;
+use crate::lane::host::checks::TunnelledHealthCheckRegistry;
 use crate::lease::{EbpfSharedLeaseMemory, Lease, LeaseTable};
 use crate::plan::ForwardingPlan;
 use crate::port::Port;
@@ -102,7 +102,7 @@ impl EbpfDataPath {
                 doing: "failed to receive flow events from the eBPF program".to_owned(),
                 source: std::io::Error::other("the flow event ring buffer already has a consumer"),
             })?;
-            let kernel = FastPathSync::new(kernel, events, names, taps, links, published, net.clone());
+            let kernel = EbpfFastPathManager::new(kernel, events, names, taps, links, published, net.clone());
             Ok(EbpfFastPathComponents {
                 leases: Arc::new(leases),
                 lease_map: maps.leases_fd().try_clone().map_err(|error| error.to_string()),
@@ -194,7 +194,7 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.tun_ifindex()
     }
 
-    fn tunnelled_health_checks(&self) -> Option<&TunnelledChecks> {
+    fn tunnelled_health_checks(&self) -> Option<&TunnelledHealthCheckRegistry> {
         self.slow_path.tunnelled_health_checks()
     }
 

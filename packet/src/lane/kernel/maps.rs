@@ -16,11 +16,11 @@ use super::abi::{
 };
 use super::error::EbpfError;
 use super::fib::summary;
-use super::flow_table::growth_stage::GrowthStatus;
+use super::flow_table::growth_stage::FlowTableGrowthStatus;
 use super::flow_table::table::FlowTable;
 use super::plan::arena::Arena;
 use super::program::clock;
-use super::program::sizes::{MAX_MAGLEV_BLOCKS, MAX_VIP_BLOCKS, MapCapacities};
+use super::program::sizes::{MAX_MAGLEV_TABLE_MEMORY_BLOCKS, MAX_VIP_TABLE_MEMORY_BLOCKS, MapCapacities};
 use super::sys::{self, MappedArray};
 use crate::drops::Reason;
 use crate::engine::Event;
@@ -86,9 +86,9 @@ pub struct BpfMaps {
     untracked_flow_estimates: MappedArray<Seen>,
     /// The estimated flow counts for backend indexes from [`abi::INITIAL_FLOW_ESTIMATES`] upwards.
     /// The array is allocated on demand. It is stored in the map of maps
-    /// `overflow_estimators_map_fd`.
-    overflow_flow_count_estimators: OnceLock<MappedArray<Seen>>,
-    overflow_estimators_map_fd: OwnedFd,
+    /// `extra_flow_estimators_map_fd`.
+    extra_flow_count_estimators: OnceLock<MappedArray<Seen>>,
+    extra_flow_estimators_map_fd: OwnedFd,
     cpu_counters: Arc<MappedArray<Tally>>,
 }
 
@@ -154,8 +154,8 @@ impl BpfMaps {
             shared_map_fd: shared,
             backend_traffic: traffic.collect::<Result<_, _>>()?,
             untracked_flow_estimates: mmap_array(&take("seen")?, abi::INITIAL_FLOW_ESTIMATES)?,
-            overflow_flow_count_estimators: OnceLock::new(),
-            overflow_estimators_map_fd: take("more_seen")?,
+            extra_flow_count_estimators: OnceLock::new(),
+            extra_flow_estimators_map_fd: take("more_seen")?,
             cpu_counters: tally,
         })
     }
@@ -253,12 +253,16 @@ impl BpfMaps {
     /// Returns the two allocators of BPF map memory: one for VIP tables and one for Maglev tables.
     /// Only one allocator of each kind may be in use at a time.
     pub(super) fn vip_and_maglev_allocators(&self) -> (Arena<VipCell>, Arena<SlotLine>) {
-        let places =
-            Arena::new(Arc::clone(&self.vip_tables), "places", MAX_VIP_BLOCKS, abi::VIP_CELLS_PER_BLOCK);
+        let places = Arena::new(
+            Arc::clone(&self.vip_tables),
+            "places",
+            MAX_VIP_TABLE_MEMORY_BLOCKS,
+            abi::VIP_CELLS_PER_BLOCK,
+        );
         let slots = Arena::new(
             Arc::clone(&self.maglev_slots),
             "slots",
-            MAX_MAGLEV_BLOCKS,
+            MAX_MAGLEV_TABLE_MEMORY_BLOCKS,
             abi::MAGLEV_LINES_PER_BLOCK,
         );
         (places, slots)
@@ -479,7 +483,7 @@ impl BpfMaps {
 
     /// Performs the next growth step, which takes tens of microseconds, or starts growing if the
     /// flow table is nearly full.
-    pub fn grow_flow_table(&self) -> GrowthStatus {
+    pub fn grow_flow_table(&self) -> FlowTableGrowthStatus {
         self.flows.grow()
     }
 
@@ -636,24 +640,24 @@ impl BpfMaps {
 
     /// Allocates the memory for a backend's flow estimate, unless it exists. An allocation waits for
     /// an RCU grace period, and happens at most once.
-    pub(crate) fn allocate_flow_estimate(&self, number: u32) -> io::Result<()> {
-        if number < abi::INITIAL_FLOW_ESTIMATES || self.overflow_flow_count_estimators.get().is_some() {
+    pub(crate) fn allocate_flow_count_estimator(&self, number: u32) -> io::Result<()> {
+        if number < abi::INITIAL_FLOW_ESTIMATES || self.extra_flow_count_estimators.get().is_some() {
             return Ok(());
         }
         let entries = abi::BACKENDS - abi::INITIAL_FLOW_ESTIMATES;
         let map = sys::create_map::<u32, Seen>("more_seen", sys::TYPE_ARRAY, entries, sys::FLAG_MMAPABLE)?;
         let estimates = MappedArray::new(map.as_fd(), entries)?;
-        sys::insert_inner_map(&self.overflow_estimators_map_fd, 0, &map)?;
-        self.overflow_flow_count_estimators.get_or_init(|| estimates);
+        sys::insert_inner_map(&self.extra_flow_estimators_map_fd, 0, &map)?;
+        self.extra_flow_count_estimators.get_or_init(|| estimates);
         Ok(())
     }
 
     /// Locates the estimated flow count of a backend. Returns the BPF array and the index in that
     /// array.
-    fn flow_estimate_location(&self, number: u32) -> Option<(&MappedArray<Seen>, u32)> {
+    fn locate_flow_count_estimator(&self, number: u32) -> Option<(&MappedArray<Seen>, u32)> {
         match number.checked_sub(abi::INITIAL_FLOW_ESTIMATES) {
             None => Some((&self.untracked_flow_estimates, number)),
-            Some(at) => self.overflow_flow_count_estimators.get().map(|estimates| (estimates, at)),
+            Some(at) => self.extra_flow_count_estimators.get().map(|estimates| (estimates, at)),
         }
     }
 
@@ -661,7 +665,7 @@ impl BpfMaps {
     /// tracking. Returns `None` if the eBPF program has never had a backend with the index
     /// `number`.
     pub fn untracked_flow_estimate(&self, number: u32) -> Option<Seen> {
-        let (estimates, at) = self.flow_estimate_location(number)?;
+        let (estimates, at) = self.locate_flow_count_estimator(number)?;
         estimates.read(at)
     }
 
@@ -671,7 +675,7 @@ impl BpfMaps {
         for backends in &self.backend_traffic {
             backends.write(number, &Traffic::zeroed());
         }
-        if let Some((estimates, at)) = self.flow_estimate_location(number) {
+        if let Some((estimates, at)) = self.locate_flow_count_estimator(number) {
             estimates.write(at, &Seen::zeroed());
         }
     }
@@ -762,9 +766,9 @@ mod tests {
             [first - 1, first, abi::BACKENDS - 1, abi::BACKENDS]
                 .map(|number| maps.untracked_flow_estimate(number).is_some())
         };
-        maps.allocate_flow_estimate(first - 1).unwrap();
+        maps.allocate_flow_count_estimator(first - 1).unwrap();
         assert_eq!(exist(), [true, false, false, false]);
-        maps.allocate_flow_estimate(first).unwrap();
+        maps.allocate_flow_count_estimator(first).unwrap();
         assert_eq!(exist(), [true, true, true, false]);
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::abi::{self, Hop};
 use super::fib::routes::FibWriter;
 use super::flow_table::flow_events::FlowEventConsumer;
-use super::flow_table::growth_stage::GrowthStatus;
+use super::flow_table::growth_stage::FlowTableGrowthStatus;
 use super::maps::BpfMaps;
 use super::plan::writer::{BackendDestination, PlanSnapshot, PlanWriter};
 use super::program::attach::{AttachedProgram, AttachedProxyReplyProgram};
@@ -45,7 +45,7 @@ const MAX_CLIENT_NEIGHBOUR_PROBES: usize = 32;
 const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
-pub struct FastPathSync {
+pub struct EbpfFastPathManager {
     program: LoadedEbpfProgram,
     maps: Arc<BpfMaps>,
     flow_events: FlowEventConsumer,
@@ -81,15 +81,15 @@ pub struct FastPathSync {
     local_addresses: Arc<Vec<(u32, IpAddr, u8)>>,
     backend_refresh_cursor: usize,
     stale_neighbour_cursor: usize,
-    last_reply_frame_count: u64,
+    last_fast_path_reply_count: u64,
     next_maintenance_at: BootTime,
     /// Whether the flow table is growing, and what the growth is waiting for.
-    flow_table_growth_status: GrowthStatus,
+    flow_table_growth_status: FlowTableGrowthStatus,
     /// The time of the last growth step.
     last_growth_step_at: BootTime,
 }
 
-impl FastPathSync {
+impl EbpfFastPathManager {
     /// Creates the component that keeps the BPF maps in sync with the engine. The eBPF program is
     /// not attached until [`EbpfFastPath::update_ports`] is called.
     pub fn new(
@@ -100,9 +100,9 @@ impl FastPathSync {
         links: bool,
         mode: Arc<Mutex<String>>,
         net: netlink::NetlinkHandle,
-    ) -> FastPathSync {
+    ) -> EbpfFastPathManager {
         let maps = Arc::clone(kernel.maps());
-        FastPathSync {
+        EbpfFastPathManager {
             plan_writer: PlanWriter::new(Arc::clone(&maps)),
             fib: FibWriter::new(Arc::clone(&maps)),
             program: kernel,
@@ -123,9 +123,9 @@ impl FastPathSync {
             local_addresses: Arc::default(),
             backend_refresh_cursor: 0,
             stale_neighbour_cursor: 0,
-            last_reply_frame_count: 0,
+            last_fast_path_reply_count: 0,
             next_maintenance_at: BootTime(0),
-            flow_table_growth_status: GrowthStatus::Idle,
+            flow_table_growth_status: FlowTableGrowthStatus::Idle,
             last_growth_step_at: BootTime(0),
             maps,
         }
@@ -257,7 +257,7 @@ impl FastPathSync {
             let _ = hops.look_up_next_hop(*gateway);
         }
         let returned = self.maps.total_counters().event_count(Event::Returned);
-        if std::mem::replace(&mut self.last_reply_frame_count, returned) == returned {
+        if std::mem::replace(&mut self.last_fast_path_reply_count, returned) == returned {
             return;
         }
         let snapshot = hops.network_snapshot();
@@ -276,7 +276,7 @@ impl FastPathSync {
     }
 }
 
-impl EbpfFastPath for FastPathSync {
+impl EbpfFastPath for EbpfFastPathManager {
     fn punt_device(&self, port: Port) -> Option<u32> {
         self.punt_devices[port as usize].as_ref().map(|tap| tap.ifindex)
     }
@@ -345,7 +345,7 @@ impl EbpfFastPath for FastPathSync {
 
     fn apply_flow_events(&mut self, engine: &mut Engine, now: BootTime) {
         self.flow_events.apply_events_to_engine(engine, now);
-        if self.flow_table_growth_status == GrowthStatus::Idle {
+        if self.flow_table_growth_status == FlowTableGrowthStatus::Idle {
             self.grow_flow_table(now);
         }
     }
@@ -375,7 +375,7 @@ impl EbpfFastPath for FastPathSync {
     }
 
     fn run_maintenance(&mut self, engine: &mut Engine, hops: &NextHopResolver, now: BootTime) {
-        if self.flow_table_growth_status != GrowthStatus::Idle {
+        if self.flow_table_growth_status != FlowTableGrowthStatus::Idle {
             self.grow_flow_table(now);
         }
         if self.next_maintenance_at > now {
@@ -396,17 +396,17 @@ impl EbpfFastPath for FastPathSync {
 
     fn next_deadline(&self) -> BootTime {
         match self.flow_table_growth_status {
-            GrowthStatus::Idle => self.next_maintenance_at,
-            GrowthStatus::WaitingForKernel => {
+            FlowTableGrowthStatus::Idle => self.next_maintenance_at,
+            FlowTableGrowthStatus::WaitingForKernel => {
                 self.next_maintenance_at.min(self.last_growth_step_at.plus(GROWTH_POLL_INTERVAL))
             }
-            GrowthStatus::Copying => BootTime(0),
+            FlowTableGrowthStatus::Copying => BootTime(0),
         }
     }
 
     fn counters(&mut self, engine: &Engine, now: BootTime) -> Counters {
         let maps = &self.maps;
-        let mut counters = engine.counters_with_offloaded(now, |number| {
+        let mut counters = engine.counters_including_ebpf_traffic(now, |number| {
             let traffic = maps.backend_traffic(number);
             let seen = maps.untracked_flow_estimate(number)?;
             Some(OffloadedTraffic {

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use proptest::prelude::*;
 
-use super::dissect::{Fragment, IpInfo, NetworkLayer, Transport, dissect};
+use super::dissect::{Fragment, NetworkLayer, ParsedIpHeaders, Transport, dissect};
 use super::{FrameSummary, Malformed, bytes, proto};
 use crate::checksum;
 
@@ -67,7 +67,7 @@ fn datagram_with_extensions(first: u8, extensions: &[u8]) -> Vec<u8> {
     })
 }
 
-fn dissect_ip(frame: &[u8]) -> IpInfo {
+fn dissect_ip(frame: &[u8]) -> ParsedIpHeaders {
     match dissect(frame).expect("the frame must be valid").network_layer {
         NetworkLayer::Ip(ip) => ip,
         other => panic!("{other:?}"),

@@ -26,7 +26,7 @@ struct FrameSpec {
     l4: L4,
     /// The length of the IP options. IPv4 uses no-operation options, and the unit is 4 bytes. IPv6
     /// uses destination options, and the unit is 8 bytes.
-    options_len_units: u8,
+    ip_options_len_in_units: u8,
     hop_by_hop: bool,
     payload: Vec<u8>,
     padding: usize,
@@ -46,7 +46,7 @@ prop_compose! {
         ports in any::<(u16, u16)>(), l4 in arbitrary_l4_header(), options in 0u8..10, hop_by_hop in any::<bool>(),
         payload in proptest::collection::vec(any::<u8>(), 0..80), padding in 0usize..40,
     ) -> FrameSpec {
-        FrameSpec { vlans, src, dst, is_ipv6: v6, ttl, tos, ports, l4, options_len_units: options, hop_by_hop, payload, padding }
+        FrameSpec { vlans, src, dst, is_ipv6: v6, ttl, tos, ports, l4, ip_options_len_in_units: options, hop_by_hop, payload, padding }
     }
 }
 
@@ -66,7 +66,8 @@ impl FrameSpec {
             };
             let extensions = Ipv6Extensions {
                 hop_by_hop_options: self.hop_by_hop.then(|| raw(0)),
-                destination_options: (self.options_len_units > 0).then(|| raw(self.options_len_units)),
+                destination_options: (self.ip_options_len_in_units > 0)
+                    .then(|| raw(self.ip_options_len_in_units)),
                 ..Ipv6Extensions::default()
             };
             IpHeaders::Ipv6(header, extensions)
@@ -77,7 +78,7 @@ impl FrameSpec {
             header.dscp = IpDscp::try_new(self.tos >> 2).unwrap();
             header.ecn = IpEcn::try_new(self.tos & 3).unwrap();
             header.options =
-                Ipv4Options::try_from(&vec![1; usize::from(self.options_len_units) * 4][..]).unwrap();
+                Ipv4Options::try_from(&vec![1; usize::from(self.ip_options_len_in_units) * 4][..]).unwrap();
             IpHeaders::Ipv4(header, Ipv4Extensions::default())
         }
     }

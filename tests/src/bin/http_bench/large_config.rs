@@ -10,7 +10,7 @@ use komainu_lab::topology::StandardTopology;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, CA_FILE, curl};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, vip};
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 use crate::proxy_config::copy_proxy_config;
 
@@ -21,12 +21,12 @@ const HOSTS_PER_CERTIFICATE: usize = 5;
 /// Number of services over which the host names are spread.
 const SERVICE_COUNT: usize = 10;
 /// `apply` may take this much longer than HAProxy alone needs to load the configuration.
-const APPLY_OVERHEAD_LIMIT: Duration = Duration::from_secs(1);
+const MAX_CONFIG_APPLY_OVERHEAD: Duration = Duration::from_secs(1);
 
 /// Applies a configuration with 1000 host names, and then one with additional names. Fails if
 /// either takes too long.
 pub fn run_large_config_bench() -> Result<()> {
-    let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Exclusive, StandardTopology::default());
     bed.cluster.start_all()?;
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
     let authority = CertificateAuthority::new("web authority");
@@ -73,7 +73,7 @@ pub fn run_large_config_bench() -> Result<()> {
             own.as_secs_f64()
         );
         ensure!(
-            applied <= own + APPLY_OVERHEAD_LIMIT,
+            applied <= own + MAX_CONFIG_APPLY_OVERHEAD,
             "applying the configuration took too long compared with HAProxy's own load time"
         );
     }

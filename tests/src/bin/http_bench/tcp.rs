@@ -9,7 +9,7 @@ use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, StandardTopology, standard};
-use komainu_tests::{MachineUsage, TestBed, http_service, vip};
+use komainu_tests::{TestBed, TestCpuDemand, http_service, vip};
 
 use crate::speed::{
     Client, LOAD_GENERATORS, SERVER_PORT, StandaloneHaproxy, benchmark_and_compare_clients, start_backend,
@@ -33,7 +33,7 @@ fn plain_http_client(host: &Host) -> Client<'_> {
 /// Runs the keep-alive and new-connection benchmarks in `rounds` alternating rounds of `seconds`
 /// each, and prints the results.
 pub fn run_tcp_mode_bench(rounds: usize, seconds: usize) -> Result<()> {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let _server = start_backend(&bed.cluster.lab)?;
     let owner = bed.form_cluster(|lab| tcp_mode_config(lab, ""));
     for node in ["lb1", "lb2"] {

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -20,10 +20,10 @@ use serde_json::{Value, json};
 use super::write_executable;
 
 /// The payloads of the new-order requests that the CA has received.
-type ReceivedOrders = Arc<Mutex<Vec<Value>>>;
+type ReceivedAcmeOrders = Arc<Mutex<Vec<Value>>>;
 
 /// Starts the mock CA on the client host, and creates an ACME account with it.
-fn start_ca(bed: &TestBed) -> ReceivedOrders {
+fn start_ca(bed: &TestBed) -> ReceivedAcmeOrders {
     let address = bed.client().ipv4_address(SERVICE_SEGMENT);
     let authority = CertificateAuthority::new("mock CA");
     let issued = authority.issue("mock CA server", &address.to_string());
@@ -33,7 +33,7 @@ fn start_ca(bed: &TestBed) -> ReceivedOrders {
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls = Arc::new(tls.with_single_cert(chain, key).unwrap());
     let listener = bed.client().run_in_namespace(|| TcpListener::bind((address, 14_000))).unwrap();
-    let (url, orders) = (format!("https://{address}:14000"), ReceivedOrders::default());
+    let (url, orders) = (format!("https://{address}:14000"), ReceivedAcmeOrders::default());
     let (directory, received) = (format!("{url}/directory"), orders.clone());
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
@@ -60,7 +60,7 @@ fn start_ca(bed: &TestBed) -> ReceivedOrders {
 fn handle_request(
     stream: StreamOwned<ServerConnection, TcpStream>,
     url: &str,
-    orders: &ReceivedOrders,
+    orders: &ReceivedAcmeOrders,
 ) -> Option<()> {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> =
@@ -118,7 +118,7 @@ fn assert_order_fails_with(bed: &TestBed, name: &str, options: &[&str], expected
 
 #[test]
 fn dns_command_runs_only_for_requested_hosts_and_the_order_names_the_acme_profile() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let (command, calls) = (bed.cluster.lab.dir().join("dns"), bed.cluster.lab.dir().join("calls"));
     write_executable(
         &command,

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 
 const MB: usize = 1 << 20;
 /// The number of bytes that the faulty mail server sends in one response, unless the daemon
@@ -45,7 +45,7 @@ fn faulty_mail_server_causes_an_error_in_bounded_memory() {
         ("huge-line", send_huge_line, "too large"),
         ("blank-ehlo-line", send_blank_ehlo_line, "sender rejected"),
     ];
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let mut failed_rows = Vec::new();
     for (name, server, expected) in rows {
         let listener = bed.host("lb1").run_in_namespace(|| TcpListener::bind("127.0.0.1:0")).unwrap();

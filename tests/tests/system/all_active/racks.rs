@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology, Topology, addr, dual_stack_link};
 use komainu_tests::bird::ROUTED_VIPS;
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 
 /// Returns the IPv4 and IPv6 addresses of host number `host` in the second balancer's subnet.
 fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
@@ -23,7 +23,7 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
     let second = topology.host_mut("lb2");
     second.links[0] = dual_stack_link(SERVICE_SEGMENT, 0, second_rack_addresses(addr::node_ip_host_part(2)));
     second.routes = gateway.map(RouteSpec::default_via).to_vec();
-    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, topology);
     bed.cluster.start_all().unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 

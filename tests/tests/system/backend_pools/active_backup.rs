@@ -4,7 +4,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_tests::{TestBed, vip};
 
-use super::{EchoConnection, service_status, stopped_test_bed, wait_until_served_by};
+use super::{EchoConnection, service_status, unstarted_long_lease_test_bed, wait_until_served_by};
 
 /// The name, port and mode of each service that does not fail back.
 const SERVICES_WITHOUT_FAILBACK: [(&str, u16, &str); 3] =
@@ -33,7 +33,7 @@ fn wait_for_health_state(bed: &TestBed, state: &str) {
 
 #[test]
 fn one_backend_takes_all_connections_through_failures_drains_and_a_failover() {
-    let mut bed = stopped_test_bed(3);
+    let mut bed = unstarted_long_lease_test_bed(3);
     bed.form_cluster(|lab| {
         let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         for (name, port, mode) in

@@ -10,7 +10,7 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{TestBed, vip};
 
 use super::name_server::{NameServer, Records};
-use super::{EchoConnection, service_status, stopped_test_bed, wait_until_served_by};
+use super::{EchoConnection, service_status, unstarted_long_lease_test_bed, wait_until_served_by};
 
 const BACKEND_HOST_NAMES: [&str; 10] =
     ["be1", "be2", "be3", "be4", "be5", "be6", "be7", "be8", "be9", "be10"];
@@ -19,8 +19,8 @@ const BACKEND_HOST_NAMES: [&str; 10] =
 const HEALTH_CHECK_TOML: &str = "type = \"tcp\"\ninterval_ms = 2000\ntimeout_ms = 2000\nrise = 1\nfall = 3\n";
 
 // The VIP ports of the test services, one for each DNS scenario.
-const DNS_SUBSET_RESPONSE_POOL_PORT: u16 = 1;
-const DNS_SUBSET_RESPONSE_HOSTNAMES_PORT: u16 = 2;
+const PARTIAL_DNS_POOL_SERVICE_PORT: u16 = 1;
+const PARTIAL_DNS_HOSTNAME_SERVICE_PORT: u16 = 2;
 const CHANGING_BACKEND_POOL_PORT: u16 = 3;
 const FAILING_POOL_PORT: u16 = 4;
 const SRV_POOL_PORT: u16 = 5;
@@ -36,7 +36,7 @@ struct DnsFixture {
 
 impl DnsFixture {
     fn start() -> DnsFixture {
-        let mut bed = stopped_test_bed(10);
+        let mut bed = unstarted_long_lease_test_bed(10);
         let name_servers = ["lb1", "lb2"].map(|node| NameServer::start(&mut bed, node));
         let pool = |name: &str| format!("backend_dns = \"{name}\"");
         let named = |name: &str, count: usize| {
@@ -46,8 +46,8 @@ impl DnsFixture {
         let lab = &bed.cluster.lab;
         let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         for (name, port, mode, backends) in [
-            ("partial", DNS_SUBSET_RESPONSE_POOL_PORT, "nat", pool("partial.test:7")),
-            ("partial-names", DNS_SUBSET_RESPONSE_HOSTNAMES_PORT, "nat", named("partial.test", 3)),
+            ("partial", PARTIAL_DNS_POOL_SERVICE_PORT, "nat", pool("partial.test:7")),
+            ("partial-names", PARTIAL_DNS_HOSTNAME_SERVICE_PORT, "nat", named("partial.test", 3)),
             ("scaled", CHANGING_BACKEND_POOL_PORT, "nat", pool("scaled.test:7")),
             ("failing", FAILING_POOL_PORT, "nat", pool("failing.test:7")),
             ("srv", SRV_POOL_PORT, "tcp", pool("_echo._tcp.test")),
@@ -127,11 +127,10 @@ impl DnsFixture {
         self.test_bed.wait_for_owner();
 
         let mut sessions =
-            wait_until_served_by(&self.test_bed, DNS_SUBSET_RESPONSE_POOL_PORT, &BACKEND_HOST_NAMES);
+            wait_until_served_by(&self.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &BACKEND_HOST_NAMES);
         self.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         sessions.extend(
-            (0..30)
-                .map(|_| EchoConnection::open(&self.test_bed, DNS_SUBSET_RESPONSE_HOSTNAMES_PORT).unwrap()),
+            (0..30).map(|_| EchoConnection::open(&self.test_bed, PARTIAL_DNS_HOSTNAME_SERVICE_PORT).unwrap()),
         );
         for port in [FAILING_POOL_PORT, SHRINKING_DNS_SERVICE_PORT] {
             sessions.extend(wait_until_served_by(&self.test_bed, port, &["be1", "be2"]));
@@ -229,5 +228,5 @@ fn connections_survive_minutes_of_partial_dns_responses_and_a_failover() {
     site.test_bed.wait_for_owner_other_than("lb1");
     site.publish_dns_address_records("scaled.test", &["be1", "be2", "be3"]);
     wait_until_served_by(&site.test_bed, CHANGING_BACKEND_POOL_PORT, &["be1", "be2", "be3"]);
-    wait_until_served_by(&site.test_bed, DNS_SUBSET_RESPONSE_POOL_PORT, &BACKEND_HOST_NAMES);
+    wait_until_served_by(&site.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &BACKEND_HOST_NAMES);
 }

@@ -12,7 +12,7 @@ use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{
-    LONG_LEASE_TIMING, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks,
+    LONG_LEASE_AND_ELECTION_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks,
 };
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
@@ -21,29 +21,29 @@ use crate::flow_sync::wait_for_flow_sync;
 
 /// The settings of one test service, which exists once per address family. It uses the same port on
 /// the VIP and on the backend.
-struct ServiceCase {
+struct TestServiceSettings {
     mode: &'static str,
     port: u16,
     extra_settings: &'static str,
 }
 
-const TEST_SERVICE_CASES: [ServiceCase; 4] = [
-    ServiceCase { mode: "nat", port: 5001, extra_settings: "" },
-    ServiceCase { mode: "nat-transparent", port: 5002, extra_settings: "track_connections = true" },
-    ServiceCase { mode: "dsr", port: 5003, extra_settings: "track_connections = true" },
-    ServiceCase {
+const TEST_SERVICE_CASES: [TestServiceSettings; 4] = [
+    TestServiceSettings { mode: "nat", port: 5001, extra_settings: "" },
+    TestServiceSettings { mode: "nat-transparent", port: 5002, extra_settings: "track_connections = true" },
+    TestServiceSettings { mode: "dsr", port: 5003, extra_settings: "track_connections = true" },
+    TestServiceSettings {
         mode: "tunnel",
         port: 5004,
         extra_settings: "track_connections = true\nencapsulation = \"gue\"",
     },
 ];
 /// A service with `dead_backend = "keep"`. Its connections must survive every backend failure.
-const CONNECTION_PRESERVING_SERVICE: ServiceCase =
-    ServiceCase { mode: "nat", port: 5005, extra_settings: "dead_backend = \"keep\"" };
+const CONNECTION_PRESERVING_SERVICE: TestServiceSettings =
+    TestServiceSettings { mode: "nat", port: 5005, extra_settings: "dead_backend = \"keep\"" };
 /// The backend hosts that the test makes fail, each with its network segment.
 const FAILING_BACKEND_HOSTS: [(&str, &str); 2] = [("be1", SERVICE_SEGMENT), ("bi1", INSIDE_SEGMENT)];
 
-impl ServiceCase {
+impl TestServiceSettings {
     fn backend(&self) -> &'static str {
         if self.mode == "nat-transparent" { "bi1" } else { "be1" }
     }
@@ -93,12 +93,12 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
 
 /// Creates a test bed whose owner keeps its lease when the machine stalls. A node that loses the
 /// lease stops sending its pending TCP resets.
-fn stopped_test_bed(topology: StandardTopology) -> TestBed {
-    let bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+fn unstarted_long_lease_test_bed(topology: StandardTopology) -> TestBed {
+    let bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     bed.cluster
         .node_names()
         .iter()
-        .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_TIMING).unwrap());
+        .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_AND_ELECTION_TOML).unwrap());
     bed
 }
 
@@ -122,7 +122,7 @@ struct Connection {
 
 impl Connection {
     /// Connects as soon as the service accepts connections.
-    fn open(bed: &TestBed, case: &ServiceCase, family: usize, listener: &TcpListener) -> Connection {
+    fn open(bed: &TestBed, case: &TestServiceSettings, family: usize, listener: &TcpListener) -> Connection {
         let service = case.name(family);
         let at = SocketAddr::from((vip(family), case.port));
         let mut client = wait_for(&format!("a connection to {service}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -179,7 +179,7 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
         inside_segment_backend_count: 1,
         ..StandardTopology::default()
     };
-    let mut bed = stopped_test_bed(topology);
+    let mut bed = unstarted_long_lease_test_bed(topology);
     // The user-space tunnel endpoint does not accept packets with offloaded checksums.
     bed.client().disable_checksum_offload().unwrap();
     let _tunnel = TunnelEndpoint::open(bed.host("be1"), [vip(0), vip(1)]).unwrap();
@@ -277,7 +277,7 @@ fn ten_thousand_idle_connections_are_reset_at_both_ends() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
     let case = &TEST_SERVICE_CASES[0];
-    let mut bed = stopped_test_bed(StandardTopology {
+    let mut bed = unstarted_long_lease_test_bed(StandardTopology {
         service_segment_backend_count: 1,
         ..StandardTopology::default()
     });

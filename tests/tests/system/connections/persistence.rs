@@ -12,7 +12,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{RouteSpec, StandardTopology, addr};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, configured_data_path, vip,
+    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, configured_data_path, vip,
     with_tolerant_health_checks,
 };
 use socket2::{Domain, Socket, Type};
@@ -137,7 +137,7 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
         has_remote_client: true,
         ..StandardTopology::default()
     };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     add_client_networks(&bed);
     let owner = bed.form_cluster(|lab| config_with_backend_count(lab, 2));
     let mut unused = client_index_range().end..u16::MAX;
@@ -195,7 +195,7 @@ komainu_tests::system_on_every_lane!(no_client_moves_when_backends_change_or_the
 
 #[test]
 fn unsupported_persistence_settings_are_rejected_with_an_alternative() {
-    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let lab = &bed.cluster.lab;
     let all_active = "announce = \"route\"\nall_active = true";
     let cases = [

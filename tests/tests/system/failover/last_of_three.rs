@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config};
 
 /// The number of idle connections to open. It exceeds a node's limit on unauthenticated
 /// connections.
@@ -29,7 +29,7 @@ fn assert_idle_connections_are_limited(bed: &TestBed, from: &str, node: &str) {
 /// loss of two machines, `node force` refused to run because the cluster was not a pair.
 #[test]
 fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     for node in bed.cluster.node_names() {
         bed.cluster.append_node_config(&node, "[timing]\nlease_ms = 110\n").unwrap();
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::chaos::preload::{FSYNC_DELAY_FILE, PreloadLibrary};
-use komainu_tests::{MachineUsage, TestBed, standard_web_cluster_config};
+use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 
 /// The delay added to each `fsync`. The leader repeats its proposal after one second. A Raft log
 /// write needs two syncs, so the write is still in progress at that time.
@@ -18,7 +18,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// continuously and never processed a response. The VIP had no owner until the disks recovered.
 #[test]
 fn dead_owner_is_replaced_while_every_disk_is_slow() {
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let library = PreloadLibrary::SlowFsync.build(bed.cluster.lab.dir()).unwrap();
     bed.cluster.set_env("LD_PRELOAD", &library.display().to_string());
     let owner = bed.form_cluster(standard_web_cluster_config);

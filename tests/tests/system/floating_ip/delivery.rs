@@ -12,13 +12,13 @@ use komainu_lab::traffic::http::{download, upload};
 use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, udp_echo_address, vip};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, udp_echo_address, vip};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
     BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, NO_RESPONSE_WAIT, apply_vip_group_config,
-    host_address_in_same_family, new_stopped_test_bed, start_nginx_and_dnsmasq, start_with_local_delivery,
-    tracked_checks_toml, vips, wait_for_address_holder, wait_for_http, wait_for_log_entry,
+    host_address_in_same_family, start_nginx_and_dnsmasq, start_with_local_delivery, tracked_checks_toml,
+    unstarted_test_bed_without_backends, vips, wait_for_address_holder, wait_for_http, wait_for_log_entry,
     wait_until_healthy, wait_until_served,
 };
 use super::programs::{DNS_PORT, LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES, resolve_over_udp, start_nginx};
@@ -34,7 +34,7 @@ const METRICS_PORT: u16 = 7802;
 const CONSOLE_PORT: u16 = 7803;
 
 pub fn vip_follows_programs_that_bind_to_it() {
-    let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
+    let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::MostlyIdle);
     let owner = start_with_local_delivery(&mut bed);
     let standby = bed.other_balancer(&owner);
     // Also listen on the loopback address, because the health checks of tracked programs connect to
@@ -73,7 +73,7 @@ pub fn vip_follows_programs_that_bind_to_it() {
 }
 
 pub fn wildcard_programs_receive_only_the_configured_ports() {
-    let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
+    let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::MostlyIdle);
     for node in BALANCER_NAMES {
         let metrics = format!("[metrics]\nlisten = \"[::]:{METRICS_PORT}\"\n");
         bed.cluster.append_node_config(node, &metrics).unwrap();
@@ -146,7 +146,7 @@ fn assert_interface_faults_are_handled(bed: &TestBed, owner: &str) {
     wait_until_served(bed, "client", owner, &vips());
 
     let standby = bed.other_balancer(owner);
-    let (host, prefix_len) = (bed.host(&standby), addr::PREFIX_LENGTHS.1);
+    let (host, prefix_len) = (bed.host(&standby), addr::IPV4_AND_IPV6_PREFIX_LENGTHS.1);
     let address = host.ipv6_address(SERVICE_SEGMENT);
     wait_until_healthy(bed);
     host.remove_address(SERVICE_SEGMENT, address, prefix_len).unwrap();

@@ -11,13 +11,13 @@ use komainu_lab::standard::HTTP_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http::get;
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{MachineUsage, TestBed};
+use komainu_tests::{TestBed, TestCpuDemand};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCER_NAMES, NO_RESPONSE_WAIT, host_address_in_same_family, new_stopped_test_bed,
-    start_nginx_and_dnsmasq, start_with_local_delivery, vips, wait_for_address_holder, wait_until_healthy,
-    wait_until_served,
+    BALANCER_NAMES, NO_RESPONSE_WAIT, host_address_in_same_family, start_nginx_and_dnsmasq,
+    start_with_local_delivery, unstarted_test_bed_without_backends, vips, wait_for_address_holder,
+    wait_until_healthy, wait_until_served,
 };
 use super::programs::WILDCARD_ADDRESSES;
 
@@ -70,7 +70,7 @@ impl Fault {
 }
 
 pub fn node_without_a_lease_is_fenced() {
-    let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
+    let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::MostlyIdle);
     let _programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
     BALANCER_NAMES.into_iter().for_each(|node| add_snat_to_vip_rules(bed.host(node)));
     let first_owner = start_with_local_delivery(&mut bed);

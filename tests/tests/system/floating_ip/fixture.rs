@@ -14,7 +14,7 @@ use komainu_lab::standard::HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::get;
 use komainu_lab::{Host, Process};
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
 
 use super::programs::{log_path, resolve_over_tcp, resolve_over_udp, start_dnsmasq, start_nginx};
 
@@ -29,13 +29,13 @@ pub const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 type DnsResolveFn = fn(IpAddr, &str, Duration) -> io::Result<IpAddr>;
 
 /// The programs of one balancer.
-pub struct LocalServers {
+pub struct NginxAndDnsmasqProcesses {
     pub nginx: Process,
     pub dnsmasq: Process,
 }
 
 /// Creates a test bed without backends, and starts no node.
-pub fn new_stopped_test_bed(machine: MachineUsage) -> TestBed {
+pub fn unstarted_test_bed_without_backends(machine: TestCpuDemand) -> TestBed {
     TestBed::new_stopped(
         machine,
         StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() },
@@ -93,11 +93,14 @@ pub fn start_with_local_delivery(bed: &mut TestBed) -> String {
 }
 
 /// Starts nginx and dnsmasq on `addresses` on both balancers.
-pub fn start_nginx_and_dnsmasq(bed: &TestBed, addresses: &[IpAddr]) -> BTreeMap<String, LocalServers> {
+pub fn start_nginx_and_dnsmasq(
+    bed: &TestBed,
+    addresses: &[IpAddr],
+) -> BTreeMap<String, NginxAndDnsmasqProcesses> {
     let lab = &bed.cluster.lab;
     let start = |node: &str| {
         let (nginx, dnsmasq) = (start_nginx(lab, node, addresses), start_dnsmasq(lab, node, addresses));
-        (node.to_owned(), LocalServers { nginx, dnsmasq })
+        (node.to_owned(), NginxAndDnsmasqProcesses { nginx, dnsmasq })
     };
     BALANCER_NAMES.into_iter().map(start).collect()
 }
@@ -125,8 +128,8 @@ pub fn wait_for_http(bed: &TestBed, client: &str, target: SocketAddr, path: &str
 /// Waits until nginx and dnsmasq on `owner` serve `client` at each of `addresses`. DNS is checked
 /// over both TCP and UDP. Both programs must also log the client's address.
 pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[IpAddr]) {
-    static REQUEST_NUMBER: AtomicU32 = AtomicU32::new(0);
-    let new_label = || format!("request{}x", REQUEST_NUMBER.fetch_add(1, Ordering::Relaxed));
+    static NEXT_REQUEST_NUMBER: AtomicU32 = AtomicU32::new(0);
+    let new_label = || format!("request{}x", NEXT_REQUEST_NUMBER.fetch_add(1, Ordering::Relaxed));
     let host = bed.host(client);
     let owner_address = bed.host(owner).ipv4_address(SERVICE_SEGMENT);
     for &ip in addresses {

@@ -9,7 +9,7 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, REMOTE_SEGMENT, StandardTopology, Topology, addr};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_health_checks};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, with_tolerant_health_checks};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
@@ -40,7 +40,7 @@ pub fn gateway_topology() -> Topology {
 }
 
 pub fn nat_gateway_and_inside_vips_fail_over() {
-    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, gateway_topology());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, gateway_topology());
     let _servers = BALANCER_NAMES.map(|node| {
         for (family, network, ip) in [("ip", "10.20.0.0/24", vips()[0]), ("ip6", "fd00:20::/64", vips()[1])] {
             let rules = format!(

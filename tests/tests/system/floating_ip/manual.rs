@@ -9,7 +9,7 @@ use std::path::Path;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::HTTP_PORT;
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{MachineUsage, TestBed, vip};
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 use super::fixture::{
     BALANCER_NAMES, start_nginx_and_dnsmasq, start_nodes, wait_for_http, wait_until_served,
@@ -24,7 +24,7 @@ const GATEWAY_HEADING: &str = "## A gateway with `vrrp_sync_group`";
 
 #[test]
 fn documented_floating_ip_and_keepalived_migration_examples_work() {
-    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, gateway_topology());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, gateway_topology());
     // Check scripts run as `nobody`, who cannot enter the lab's directory.
     let scripts = tempfile::tempdir().unwrap();
     fs::set_permissions(scripts.path(), Permissions::from_mode(0o755)).unwrap();

@@ -10,13 +10,13 @@ use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
-use komainu_tests::{MachineUsage, TestRunPermit, VIP_PROBE_INTERVAL, configured_data_path, vip};
+use komainu_tests::{TestCpuDemand, TestRunPermit, VIP_PROBE_INTERVAL, configured_data_path, vip};
 use nix::sys::signal::Signal;
 
 use super::fencing::Fault;
 use super::fixture::{
-    apply_vip_group_config, new_stopped_test_bed, start_nginx_and_dnsmasq, start_with_local_delivery,
-    tracked_checks_toml, vips, wait_until_healthy, wait_until_served,
+    apply_vip_group_config, start_nginx_and_dnsmasq, start_with_local_delivery, tracked_checks_toml,
+    unstarted_test_bed_without_backends, vips, wait_until_healthy, wait_until_served,
 };
 use super::programs::WILDCARD_ADDRESSES;
 
@@ -32,7 +32,7 @@ const FAULT_DURATION: Duration = Duration::from_secs(5);
 
 fn vip_moves_within_the_detection_time_plus_half_a_second() {
     for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
-        let mut bed = new_stopped_test_bed(MachineUsage::Exclusive);
+        let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::Exclusive);
         let programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
         start_with_local_delivery(&mut bed);
         let (interval, timeout) = (CHECK_INTERVAL.as_millis(), CHECK_TIMEOUT.as_millis());
@@ -85,7 +85,7 @@ fn vip_never_has_two_owners_unlike_with_keepalived() {
 }
 
 fn komainu_split_brain_time(fault: Fault) -> Duration {
-    let mut bed = new_stopped_test_bed(MachineUsage::Exclusive);
+    let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::Exclusive);
     start_with_local_delivery(&mut bed);
     wait_until_healthy(&bed);
     let owner = bed.wait_for_owner();
@@ -98,7 +98,7 @@ fn komainu_split_brain_time(fault: Fault) -> Duration {
 }
 
 fn keepalived_split_brain_time(fault: Fault) -> Duration {
-    let _permit = TestRunPermit::acquire(MachineUsage::Exclusive);
+    let _permit = TestRunPermit::acquire(TestCpuDemand::Exclusive);
     let mut pair = KeepalivedPair::start(AdvertInterval(100)).unwrap();
     let master = pair.wait_until_healthy().unwrap();
     let monitor = start_vip_monitor(pair.lab());

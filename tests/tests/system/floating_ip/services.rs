@@ -10,7 +10,7 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
-use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 
 use super::fixture::{
     BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, switch_over, vips, wait_for_address_holder, wait_for_http,
@@ -29,7 +29,7 @@ const TEST_SERVICE_SPECS: [(u16, &str, bool, &[usize]); 5] = [
 
 pub fn services_share_a_vip_with_local_delivery() {
     let topology = StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     let _servers = BALANCER_NAMES.map(|node| {
         let loopback = LOOPBACK_ADDRESSES.map(|ip| ListenSpec::Http(SocketAddr::new(ip, BACKEND_HTTP_PORT)));
         // Listen on wildcard sockets, which must not take traffic away from the load-balanced

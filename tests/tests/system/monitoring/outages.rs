@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand};
 use serde_json::Value;
 
 use super::{FAULT_DETECTION_TIMEOUT, wait_for_status_check, wait_until_healthy};
@@ -18,11 +18,11 @@ const MAINTENANCE_TIME: Duration = Duration::from_secs(10);
 /// conditions are polled every 2 s. The outage spans two polls even if a stall delays one of them.
 const SHORT_OUTAGE_TIME: Duration = Duration::from_secs(5);
 /// The duration of an outage that must be recorded. Nodes check for outages once per second.
-const RECORDED_OUTAGE_DURATION: Duration = Duration::from_secs(4);
+const OUTAGE_LONG_ENOUGH_TO_RECORD: Duration = Duration::from_secs(4);
 
 #[test]
 fn maintenance_raises_no_alert_and_a_short_outage_does() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::MostlyIdle);
     let authority = CertificateAuthority::new("receiver");
     let messages = start_webhook_receiver(&bed, &authority);
     let trust = bed.cluster.lab.dir().join("receiver.pem");
@@ -83,14 +83,14 @@ fn count_ownerless_periods(bed: &TestBed, node: &str) -> usize {
     periods.filter(|period| period["why"] == "the lease expired without a quorum").count()
 }
 
-/// Waits until `observer` has seen the group without an owner for [`RECORDED_OUTAGE_DURATION`].
+/// Waits until `observer` has seen the group without an owner for [`OUTAGE_LONG_ENOUGH_TO_RECORD`].
 fn wait_for_sustained_outage(bed: &TestBed, observer: &str) {
     bed.cluster
         .wait_for_status(observer, "a group without an owner", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.has_warning("group_without_owner")
         })
         .unwrap();
-    std::thread::sleep(RECORDED_OUTAGE_DURATION);
+    std::thread::sleep(OUTAGE_LONG_ENOUGH_TO_RECORD);
 }
 
 /// Disconnects `nodes` from the cluster network until `observer` has had no leader for a while.
@@ -117,7 +117,7 @@ fn wait_for_ownerless_periods(bed: &TestBed, expected: usize) {
 
 #[test]
 fn vip_outage_is_recorded_even_without_a_quorum() {
-    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     // The majority keeps serving, so the isolated node must not record an outage.
     let standby = bed.other_balancer(&bed.wait_for_owner());
     isolate_nodes(&bed, &[&standby], &standby);

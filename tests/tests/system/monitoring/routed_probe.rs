@@ -8,7 +8,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Sta
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_tests::bird::ROUTED_VIPS;
-use komainu_tests::{LONG_LEASE_TIMING, MachineUsage, TestBed, with_tolerant_health_checks};
+use komainu_tests::{LONG_LEASE_AND_ELECTION_TOML, TestBed, TestCpuDemand, with_tolerant_health_checks};
 use serde_json::Value;
 
 use super::{FAULT_DETECTION_TIMEOUT, wait_for_status_check};
@@ -104,7 +104,7 @@ fn change_to_arp_without_a_route_is_reported(bed: &TestBed, owner: &str) {
 #[test]
 fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     let mut bed = TestBed::new_stopped(
-        MachineUsage::MostlyIdle,
+        TestCpuDemand::MostlyIdle,
         StandardTopology {
             has_remote_client: true,
             inside_segment_backend_count: 1,
@@ -116,7 +116,7 @@ fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     bed.cluster
         .node_names()
         .iter()
-        .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_TIMING).unwrap());
+        .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_AND_ELECTION_TOML).unwrap());
     bed.form_cluster(routed_vip_config);
     wait_for_status_check(&bed, 2, "Check that the router has a route to the VIP", || ());
 

@@ -54,7 +54,7 @@ struct CloudState {
     accepted_api_calls: Vec<ApiCall>,
     call_delays: BTreeMap<String, Duration>,
     queued_failures: VecDeque<InjectedFailure>,
-    api_behaviour: CloudBehaviour,
+    api_behaviour: SimulatedCloudSettings,
     request_log: Vec<LoggedRequest>,
     /// The time at which the Azure route table's latest update completes.
     route_table_busy_until: Option<Instant>,
@@ -62,7 +62,7 @@ struct CloudState {
 
 /// Properties of the mock cloud account that a test can change.
 #[derive(Default)]
-pub struct CloudBehaviour {
+pub struct SimulatedCloudSettings {
     /// The `Retry-After` value of Azure's rejections, in seconds. At least 1 is sent.
     pub retry_after_s: u64,
     /// The client ID that selects a managed identity, if the Azure machine has several.
@@ -287,7 +287,7 @@ impl SimulatedCloud {
     }
 
     /// Changes how the mock cloud provider responds to API calls.
-    pub fn set_behaviour(&self, behaviour: CloudBehaviour) {
+    pub fn set_behaviour(&self, behaviour: SimulatedCloudSettings) {
         self.lock().api_behaviour = behaviour;
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_tests::MachineUsage;
+use komainu_tests::TestCpuDemand;
 use komainu_tests::bench::paths::load_nftables_rules;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
@@ -35,7 +35,7 @@ fn notify_config_line(lab: &Lab, cloud: &SimulatedCloud, node: &str) -> String {
 #[test]
 #[ignore = "needs keepalived, and takes 10 s for each of KOMAINU_MOVES rounds"]
 fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
-    let _permit = komainu_tests::TestRunPermit::acquire(MachineUsage::Shared);
+    let _permit = komainu_tests::TestRunPermit::acquire(TestCpuDemand::Shared);
     komainu_lab::clean_up_on_signals();
     let cloud = OnceLock::new();
     let mut pair = KeepalivedPair::start_with_config_lines(AdvertInterval(100), |lab, node| {

@@ -8,11 +8,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use komainu_tests::{MachineUsage, TestRunPermit};
+use komainu_tests::{TestCpuDemand, TestRunPermit};
 use nix::sched::{CloneFlags, unshare};
 
 use super::HOOKS_DIR;
-use super::cloud::{CLOUD_API_TOKEN, CloudBehaviour, InjectedFailure, SimulatedCloud};
+use super::cloud::{CLOUD_API_TOKEN, InjectedFailure, SimulatedCloud, SimulatedCloudSettings};
 
 struct CloudAccount {
     cloud: SimulatedCloud,
@@ -23,7 +23,7 @@ struct CloudAccount {
 /// Runs `test` with the groups `g0`, `g1` and so on, which have `size` addresses each.
 fn with_cloud_account(groups: u8, size: u8, test: impl FnOnce(&CloudAccount) + Send) {
     // The hooks start many processes, which would disturb the tests that measure time.
-    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
+    let _permit = TestRunPermit::acquire(TestCpuDemand::Shared);
     let of_group = |g: u8| (1..=size).map(move |n| (IpAddr::from([10, 77, g, n]), format!("g{g}")));
     let addresses: Vec<_> = (0..groups).flat_map(of_group).collect();
     std::thread::scope(|scope| {
@@ -99,7 +99,9 @@ fn azure_hooks_of_all_groups_update_the_route_table_one_at_a_time() {
 fn azure_hook_honours_retry_after_within_and_across_runs() {
     with_cloud_account(2, 1, |account| {
         let reject_once = |retry_after_s| {
-            account.cloud.set_behaviour(CloudBehaviour { retry_after_s, ..CloudBehaviour::default() });
+            account
+                .cloud
+                .set_behaviour(SimulatedCloudSettings { retry_after_s, ..SimulatedCloudSettings::default() });
             account.cloud.queue_failures(&[InjectedFailure::Rejected(429)]);
         };
         reject_once(3);
@@ -122,9 +124,9 @@ fn azure_hook_honours_retry_after_within_and_across_runs() {
 #[test]
 fn azure_hook_selects_the_identity_by_client_id() {
     with_cloud_account(1, 1, |account| {
-        account.cloud.set_behaviour(CloudBehaviour {
+        account.cloud.set_behaviour(SimulatedCloudSettings {
             azure_identity_client_id: Some("0a1b-2c"),
-            ..CloudBehaviour::default()
+            ..SimulatedCloudSettings::default()
         });
         let without_id = run_hook(&mut account.hook_command("azure", "g0"));
         account.write_cloud_env("CLIENT_ID=0a1b-2c\n");
@@ -144,9 +146,10 @@ fn hooks_report_the_error_text_of_the_provider() {
             account.cloud.queue_failures(&[InjectedFailure::Rejected(403)]);
             assert_fails_with(run_hook(&mut account.hook_command(provider, "g0")), expected);
         }
-        account
-            .cloud
-            .set_behaviour(CloudBehaviour { aws_secondary_ip_limit: Some(1), ..CloudBehaviour::default() });
+        account.cloud.set_behaviour(SimulatedCloudSettings {
+            aws_secondary_ip_limit: Some(1),
+            ..SimulatedCloudSettings::default()
+        });
         assert_fails_with(run_hook(&mut account.hook_command("aws", "g0")), "PrivateIpAddressLimitExceeded");
         account.write_cloud_env("API=http://127.0.0.1:1\n");
         assert_fails_with(
@@ -177,11 +180,12 @@ fn hetzner_hooks_cache_the_floating_ip_list_except_during_a_takeover() {
         run_all();
         // The hooks of all VIP groups share a cached list of floating IPs, so they need only one
         // API request. On a very busy test machine, the cache may expire and cause more requests.
-        account
-            .cloud
-            .set_behaviour(CloudBehaviour { rate_limit_remaining: Some(5), ..CloudBehaviour::default() });
+        account.cloud.set_behaviour(SimulatedCloudSettings {
+            rate_limit_remaining: Some(5),
+            ..SimulatedCloudSettings::default()
+        });
         run_all();
-        account.cloud.set_behaviour(CloudBehaviour::default());
+        account.cloud.set_behaviour(SimulatedCloudSettings::default());
 
         // A periodic run of the hook must not reuse the cached list of floating IPs from its
         // previous run. It must notice that an address has been reassigned.
@@ -236,13 +240,13 @@ fn hooks_reject_malformed_values_before_using_them() {
             ("hetzner", "\"next_page\":null", "\"next_page\":\"2&MALFORMED\""),
         ] {
             account.cloud.assign_addresses("g0", "lb2");
-            account.cloud.set_behaviour(CloudBehaviour {
+            account.cloud.set_behaviour(SimulatedCloudSettings {
                 response_text_replacement: Some((from, to)),
-                ..CloudBehaviour::default()
+                ..SimulatedCloudSettings::default()
             });
             check(&format!("{provider} with {to:?}"), run_hook(&mut account.hook_command(provider, "g0")));
         }
-        account.cloud.set_behaviour(CloudBehaviour::default());
+        account.cloud.set_behaviour(SimulatedCloudSettings::default());
         for provider in ["aws", "azure", "hetzner"] {
             for (variable, value) in
                 [("KOMAINU_GROUP", "g0&MALFORMED"), ("KOMAINU_SNAT", "10.77.0.1&MALFORMED")]

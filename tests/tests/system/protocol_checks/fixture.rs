@@ -15,7 +15,7 @@ use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
 use tempfile::TempDir;
 
 /// The password of all users on the servers. In the settings of a [`HealthCheckCase`], the word
@@ -100,7 +100,7 @@ impl HealthCheckFixture {
     /// Starts the cluster, and writes `server.pem` and `server.key` for the servers.
     pub(super) fn start() -> HealthCheckFixture {
         let mut bed = TestBed::new_stopped(
-            MachineUsage::Shared,
+            TestCpuDemand::Shared,
             StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() },
         );
         let directory = TempDir::new().unwrap();

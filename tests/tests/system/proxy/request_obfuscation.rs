@@ -12,7 +12,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Lab, Process, standard};
-use komainu_tests::{MachineUsage, TestBed, vip};
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 /// The web servers, each with the port that it uses on both the VIP and the backend.
 const WEB_SERVERS: [(&str, u16); 2] = [("nginx", 9701), ("apache", 9702)];
@@ -456,7 +456,7 @@ fn send_requests_and_list_failures(port: u16, version: HttpVersion, rng: &mut Rn
 #[test]
 fn no_obfuscated_request_bypasses_authentication_or_forges_an_identity() {
     let seed = std::env::var("KOMAINU_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let _servers = start_web_servers(&bed);
     bed.form_cluster(build_cluster_config);
     let (mut rng, mut report) = (Rng(seed), Vec::new());

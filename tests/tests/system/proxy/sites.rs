@@ -380,11 +380,11 @@ fn grpc_call_is_proxied(bed: &TestBed, at: IpAddr) {
 }
 
 /// The name of a feature, and a function that panics if the feature does not work.
-type FeatureCheck<'a> = (&'a str, &'a (dyn Fn() + Sync));
+type NamedFeatureTest<'a> = (&'a str, &'a (dyn Fn() + Sync));
 
 /// Runs every check in order, even after a failure, and then fails with the names of the failed
 /// checks. Each check runs on a thread with its name, so that its panic message identifies it.
-fn run_all_checks(checks: &[FeatureCheck<'_>]) {
+fn run_all_checks(checks: &[NamedFeatureTest<'_>]) {
     let mut failed = Vec::new();
     for &(name, check) in checks {
         let thread = thread::Builder::new().name(name.to_owned());

@@ -28,7 +28,7 @@ use komainu_lab::topology::{
 use komainu_lab::traffic::http;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::http_service::proxy_pids;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, bird};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, bird};
 
 use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Mode, Scenario};
 use crate::floating_ip::programs::{WILDCARD_ADDRESSES, start_nginx};
@@ -154,7 +154,7 @@ impl ReadinessFixture {
             bird::ROUTED_VIPS
         }[family as usize];
         let bed =
-            TestBed::new_stopped(MachineUsage::MostlyIdle, topology_for_layout(layout, vip, is_one_armed));
+            TestBed::new_stopped(TestCpuDemand::MostlyIdle, topology_for_layout(layout, vip, is_one_armed));
         if deadlines == DeadlineStrictness::Generous {
             bed.cluster
                 .node_names()
@@ -360,7 +360,7 @@ impl ReadinessFixture {
 
     /// Acts as the mock cloud provider: routes the VIP to the balancer whose owner hook has
     /// requested it.
-    fn route_vip_as_hook_requested(&self) {
+    fn route_vip_to_requesting_balancer(&self) {
         let request = self.test_bed.cluster.lab.dir().join("vip-holder");
         let node = fs::read_to_string(request).unwrap_or_default();
         if BALANCER_NAMES.contains(&node.trim()) {
@@ -377,7 +377,7 @@ impl ReadinessFixture {
     /// Sends one round of requests from the client, and stops at the first failure.
     pub fn send_client_requests(&self) -> Result<(), String> {
         if self.cluster_layout == Layout::Cloud {
-            self.route_vip_as_hook_requested();
+            self.route_vip_to_requesting_balancer();
         }
         let target = (self.vip, HTTP_PORT).into();
         let timeout = if self.deadline_strictness == DeadlineStrictness::Strict {

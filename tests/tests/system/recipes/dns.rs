@@ -10,7 +10,7 @@ use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::process::Process;
 use nix::sys::signal::Signal;
 
-use super::fixture::{RecipeLab, require_equal, retry_until_success, vip_with_port};
+use super::fixture::{RecipeTestFixture, require_equal, retry_until_success, vip_with_port};
 
 const DNS_PORT: u16 = 53;
 /// A query for the A record of example.com.
@@ -20,7 +20,7 @@ const QUERIES_PER_ROUND: usize = 30;
 
 #[test]
 fn queries_avoid_a_hung_server_and_survive_a_failover() {
-    let mut lab = RecipeLab::new();
+    let mut lab = RecipeTestFixture::new();
     let servers = ["srv1", "srv2"].map(|host| start_server(&lab, host));
     lab.apply_recipe("DNS");
     wait_for_responses_from(&lab, &["srv1", "srv2"]);
@@ -40,7 +40,7 @@ fn queries_avoid_a_hung_server_and_survive_a_failover() {
 }
 
 /// Starts a server that has no upstream servers and resolves example.com to its own address.
-fn start_server(lab: &RecipeLab, host: &str) -> Process {
+fn start_server(lab: &RecipeTestFixture, host: &str) -> Process {
     let mut server = Command::new("dnsmasq");
     server.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--log-facility=-"]);
     server.arg(format!("--host-record=example.com,{}", lab.host_ipv4_address(host)));
@@ -48,7 +48,7 @@ fn start_server(lab: &RecipeLab, host: &str) -> Process {
 }
 
 /// Waits until every query of a round gets a response, and exactly `hosts` respond.
-fn wait_for_responses_from(lab: &RecipeLab, hosts: &[&str]) {
+fn wait_for_responses_from(lab: &RecipeTestFixture, hosts: &[&str]) {
     let expected: BTreeSet<IpAddr> = hosts.iter().map(|host| lab.host_ipv4_address(host)).collect();
     for query in [query_over_udp, query_over_tcp] {
         retry_until_success(&format!("responses from {hosts:?}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -58,7 +58,7 @@ fn wait_for_responses_from(lab: &RecipeLab, hosts: &[&str]) {
     }
 }
 
-fn query_over_udp(lab: &RecipeLab) -> io::Result<Vec<u8>> {
+fn query_over_udp(lab: &RecipeTestFixture) -> io::Result<Vec<u8>> {
     let socket = lab.test_bed.client().run_in_namespace(|| UdpSocket::bind("0.0.0.0:0"))?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
     socket.connect(vip_with_port(DNS_PORT))?;
@@ -68,7 +68,7 @@ fn query_over_udp(lab: &RecipeLab) -> io::Result<Vec<u8>> {
     Ok(response[..length].to_vec())
 }
 
-fn query_over_tcp(lab: &RecipeLab) -> io::Result<Vec<u8>> {
+fn query_over_tcp(lab: &RecipeTestFixture) -> io::Result<Vec<u8>> {
     let mut stream = lab.connect(DNS_PORT)?;
     stream.write_all(&[&(A_RECORD_QUERY.len() as u16).to_be_bytes(), A_RECORD_QUERY].concat())?;
     let mut length = [0; 2];

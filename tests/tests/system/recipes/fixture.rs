@@ -14,7 +14,7 @@ use komainu_lab::Host;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
 
@@ -98,12 +98,12 @@ pub(super) fn start_fake_server(
 
 /// The time window within which a backend was marked down. The test polls `status`, so it knows
 /// only the earliest and the latest possible time.
-pub(super) struct BackendDownTimeBounds {
+pub(super) struct FailureDetectionWindow {
     pub(super) earliest: Instant,
     pub(super) latest: Instant,
 }
 
-impl BackendDownTimeBounds {
+impl FailureDetectionWindow {
     /// Prints the delay from the backend being marked down until `event`, and asserts that it is
     /// within `limit`.
     pub(super) fn assert_event_delay_within(&self, what: &str, event: Instant, limit: Duration) {
@@ -114,13 +114,13 @@ impl BackendDownTimeBounds {
 }
 
 /// Two balancers, a witness, a client and the machines in [`BACKEND_HOST_NAMES`].
-pub(super) struct RecipeLab {
+pub(super) struct RecipeTestFixture {
     pub(super) test_bed: TestBed,
 }
 
-impl RecipeLab {
+impl RecipeTestFixture {
     /// Creates the machines, but starts neither nodes nor servers.
-    pub(super) fn new() -> RecipeLab {
+    pub(super) fn new() -> RecipeTestFixture {
         let mut topology = StandardTopology::default().topology();
         // Rename the backend hosts, so that the lab does not start its own test servers on them.
         for (number, name) in (1..).zip(BACKEND_HOST_NAMES) {
@@ -128,7 +128,7 @@ impl RecipeLab {
             host.name = name.to_owned();
             host.loopback_addresses.clear();
         }
-        let lab = RecipeLab { test_bed: TestBed::new_stopped(MachineUsage::Shared, topology) };
+        let lab = RecipeTestFixture { test_bed: TestBed::new_stopped(TestCpuDemand::Shared, topology) };
         for node in BALANCER_NAMES {
             lab.test_bed
                 .cluster
@@ -231,7 +231,7 @@ impl RecipeLab {
         service: &str,
         backend: &str,
         fault: impl FnOnce(),
-    ) -> BackendDownTimeBounds {
+    ) -> FailureDetectionWindow {
         let owner = self.owner();
         let mut earliest = Instant::now();
         fault();
@@ -239,7 +239,7 @@ impl RecipeLab {
             let polled = Instant::now();
             let status = self.test_bed.cluster.status(&owner).map_err(|error| error.to_string())?;
             if status.backend(service, backend).unwrap().health == "down" {
-                return Ok(BackendDownTimeBounds { earliest, latest: Instant::now() });
+                return Ok(FailureDetectionWindow { earliest, latest: Instant::now() });
             }
             earliest = polled;
             Err("the backend is still up".to_owned())
@@ -294,7 +294,7 @@ impl RecipeLab {
     }
 }
 
-impl Drop for RecipeLab {
+impl Drop for RecipeTestFixture {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for host in BACKEND_HOST_NAMES {

@@ -12,12 +12,12 @@ use komainu_lab::process::Process;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
 use super::fixture::{
-    BACKEND_HOST_NAMES, RecipeLab, SERVER_START_TIMEOUT, code_blocks, connect_from_host, require_equal,
-    retry_until_success, vip_with_port,
+    BACKEND_HOST_NAMES, RecipeTestFixture, SERVER_START_TIMEOUT, code_blocks, connect_from_host,
+    require_equal, retry_until_success, vip_with_port,
 };
 use super::sql_clients::MysqlSession;
 
-const MANUAL_SECTION: &str = "MariaDB";
+const RECIPE_SECTION_HEADING: &str = "MariaDB";
 const MYSQL_PORT: u16 = 3306;
 const WRITER_COUNT: usize = 4;
 /// Transactions that must commit in each phase of the test.
@@ -26,25 +26,25 @@ const TRANSACTIONS_PER_PHASE: usize = 50;
 #[test]
 #[ignore = "long: make recipes-test"]
 fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_connects() {
-    let mut lab = RecipeLab::new();
-    let [_, create_users, server_settings] = &code_blocks(MANUAL_SECTION)[..] else {
+    let mut lab = RecipeTestFixture::new();
+    let [_, create_users, server_settings] = &code_blocks(RECIPE_SECTION_HEADING)[..] else {
         panic!("expected the service, the SQL statements and the server settings");
     };
     fs::write(lab.data_dir().join("manual.cnf"), server_settings).unwrap();
     let first = start_node(&lab, "srv1");
-    let mut admin = direct_session(&lab, "srv1").unwrap();
+    let mut admin = open_database_session_bypassing_vip(&lab, "srv1").unwrap();
     let schema = ["CREATE DATABASE shop", "CREATE TABLE shop.stock (id INT PRIMARY KEY, sold INT)"];
     for statement in create_users.lines().chain(schema).chain(["INSERT INTO shop.stock VALUES (1, 0)"]) {
         admin.query(statement).unwrap();
     }
     drop(admin);
     let _others = ["srv3", "srv2"].map(|host| start_node(&lab, host));
-    lab.apply_recipe(MANUAL_SECTION);
+    lab.apply_recipe(RECIPE_SECTION_HEADING);
     lab.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     lab.wait_until_healthy();
     let aborted = aborted_connections(&lab);
 
-    let load = WriteLoad::start(lab.test_bed.client());
+    let load = DatabaseWriteWorkload::start(lab.test_bed.client());
     load.wait_for_commits_on_node("srv1");
 
     drop(first);
@@ -88,7 +88,7 @@ fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_conne
 }
 
 /// Starts a Galera node and waits until it has the cluster's data.
-fn start_node(lab: &RecipeLab, host: &str) -> Process {
+fn start_node(lab: &RecipeTestFixture, host: &str) -> Process {
     let node = lab.start_script(host, "galera.sh", &[]);
     retry_until_success(&format!("{host} to join the Galera cluster"), SERVER_START_TIMEOUT, || {
         require_equal(query_status_variable(lab, host, "wsrep_local_state_comment")?, "Synced")
@@ -97,7 +97,7 @@ fn start_node(lab: &RecipeLab, host: &str) -> Process {
 }
 
 /// Describes the connections that the health checks and the end-to-end probes have aborted.
-fn aborted_connections(lab: &RecipeLab) -> Vec<String> {
+fn aborted_connections(lab: &RecipeTestFixture) -> Vec<String> {
     let mut aborted = Vec::new();
     // Wait longer than the interval of the balancers' end-to-end probes.
     std::thread::sleep(Duration::from_secs(15));
@@ -114,13 +114,13 @@ fn aborted_connections(lab: &RecipeLab) -> Vec<String> {
     aborted
 }
 
-fn direct_session(lab: &RecipeLab, host: &str) -> io::Result<MysqlSession> {
+fn open_database_session_bypassing_vip(lab: &RecipeTestFixture, host: &str) -> io::Result<MysqlSession> {
     MysqlSession::open(lab.connect_directly(host, MYSQL_PORT)?)
 }
 
-fn query_status_variable(lab: &RecipeLab, host: &str, name: &str) -> io::Result<String> {
+fn query_status_variable(lab: &RecipeTestFixture, host: &str, name: &str) -> io::Result<String> {
     let table = "information_schema.global_status";
-    direct_session(lab, host)?
+    open_database_session_bypassing_vip(lab, host)?
         .query(&format!("SELECT variable_value FROM {table} WHERE variable_name = '{name}'"))
 }
 
@@ -131,7 +131,7 @@ fn run_update_transaction(session: &mut MysqlSession) -> io::Result<()> {
 
 /// Clients that update the same row, each time on a new connection.
 #[derive(Default)]
-struct WriteLoad {
+struct DatabaseWriteWorkload {
     /// The names of the Galera nodes that accepted new connections, in chronological order.
     /// Consecutive duplicates are removed.
     galera_nodes_in_connection_order: Mutex<Vec<String>>,
@@ -139,9 +139,9 @@ struct WriteLoad {
     stop_requested: AtomicBool,
 }
 
-impl WriteLoad {
-    fn start(client: &Host) -> Arc<WriteLoad> {
-        let load = Arc::new(WriteLoad::default());
+impl DatabaseWriteWorkload {
+    fn start(client: &Host) -> Arc<DatabaseWriteWorkload> {
+        let load = Arc::new(DatabaseWriteWorkload::default());
         for _ in 0..WRITER_COUNT {
             let (load, client) = (load.clone(), client.clone());
             std::thread::spawn(move || {

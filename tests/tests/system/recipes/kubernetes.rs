@@ -15,18 +15,18 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 
 use super::fixture::{
-    BACKEND_HOST_NAMES, RecipeLab, connect_from_host, require_equal, retry_until_success, start_fake_server,
-    vip_with_port, wait_until_closed,
+    BACKEND_HOST_NAMES, RecipeTestFixture, connect_from_host, require_equal, retry_until_success,
+    start_fake_server, vip_with_port, wait_until_closed,
 };
 
 const API_SERVER_PORT: u16 = 6443;
 const CONTROL_PLANE_ADDRESS: &str = "192.0.2.100";
 
-type WatchConnection = BufReader<StreamOwned<ClientConnection, TcpStream>>;
+type KubernetesApiConnection = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
 #[test]
 fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
-    let mut lab = RecipeLab::new();
+    let mut lab = RecipeTestFixture::new();
     let authority = CertificateAuthority::new("kubernetes");
     // As with kubeadm, the service exists before any API server does.
     lab.apply_recipe("Kubernetes");
@@ -57,7 +57,11 @@ fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
 }
 
 /// Starts a mock API server, which is ready while the returned flag is set.
-fn start_server(lab: &RecipeLab, authority: &CertificateAuthority, host: &'static str) -> Arc<AtomicBool> {
+fn start_server(
+    lab: &RecipeTestFixture,
+    authority: &CertificateAuthority,
+    host: &'static str,
+) -> Arc<AtomicBool> {
     let issued = authority.issue("kube-apiserver", CONTROL_PLANE_ADDRESS);
     let certificate = CertificateDer::from_pem_slice(issued.cert.as_bytes()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap();
@@ -82,10 +86,10 @@ fn start_server(lab: &RecipeLab, authority: &CertificateAuthority, host: &'stati
 
 /// Opens connections from the first control plane node until they reach exactly `servers`.
 fn connect_until_api_servers_reached(
-    lab: &RecipeLab,
+    lab: &RecipeTestFixture,
     authority: &CertificateAuthority,
     servers: &[&str],
-) -> Vec<(WatchConnection, String)> {
+) -> Vec<(KubernetesApiConnection, String)> {
     retry_until_success(
         &format!("watches on {servers:?}"),
         CLUSTER_STATE_WAIT_TIMEOUT,
@@ -105,7 +109,7 @@ fn connect_until_api_servers_reached(
     )
 }
 
-fn read_server_name(watch: &mut WatchConnection) -> io::Result<String> {
+fn read_server_name(watch: &mut KubernetesApiConnection) -> io::Result<String> {
     watch.get_mut().write_all(b"GET /api HTTP/1.1\r\nHost: kubernetes\r\n\r\n")?;
     Ok(read_head(watch)?.split_whitespace().next_back().unwrap().to_owned())
 }

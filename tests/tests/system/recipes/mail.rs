@@ -11,10 +11,11 @@ use komainu_tests::pki::CertificateAuthority;
 use rustls::{ClientConnection, StreamOwned};
 
 use super::fixture::{
-    RecipeLab, SERVER_START_TIMEOUT, code_blocks, require_equal, retry_until_success, wait_until_closed,
+    RecipeTestFixture, SERVER_START_TIMEOUT, code_blocks, require_equal, retry_until_success,
+    wait_until_closed,
 };
 
-const MANUAL_SECTION: &str = "Mail";
+const RECIPE_SECTION_HEADING: &str = "Mail";
 const HOST_NAME: &str = "mail.example.com";
 const MAIL_SERVERS: [&str; 2] = ["srv1", "srv2"];
 
@@ -23,8 +24,8 @@ type ImapSession = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 #[test]
 #[ignore = "long: make recipes-test"]
 fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
-    let mut lab = RecipeLab::new();
-    let [_, postfix, dovecot] = &code_blocks(MANUAL_SECTION)[..] else {
+    let mut lab = RecipeTestFixture::new();
+    let [_, postfix, dovecot] = &code_blocks(RECIPE_SECTION_HEADING)[..] else {
         panic!("expected the services, master.cf and dovecot.conf");
     };
     fs::write(lab.data_dir().join("manual-master.cf"), postfix).unwrap();
@@ -37,7 +38,7 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
             require_equal(lab.server_log(host).contains("starting up"), true)
         });
     }
-    lab.apply_recipe(MANUAL_SECTION);
+    lab.apply_recipe(RECIPE_SECTION_HEADING);
     lab.test_bed.cluster.wait_for_all_backends_up(SERVER_START_TIMEOUT).unwrap();
     lab.wait_until_healthy();
 
@@ -89,7 +90,7 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
     assert_all_mail_reaches_host(&lab, &authority, survivor);
 }
 
-fn assert_all_mail_reaches_host(lab: &RecipeLab, authority: &CertificateAuthority, host: &str) {
+fn assert_all_mail_reaches_host(lab: &RecipeTestFixture, authority: &CertificateAuthority, host: &str) {
     assert_eq!(
         retry_until_success("an IMAP session", CLUSTER_STATE_WAIT_TIMEOUT, || log_in(lab, authority)).1,
         host
@@ -100,7 +101,7 @@ fn assert_all_mail_reaches_host(lab: &RecipeLab, authority: &CertificateAuthorit
 }
 
 /// Sends a message through the VIP, and returns the name of the server that accepted it.
-fn send_mail(lab: &RecipeLab, recipient: &str) -> io::Result<String> {
+fn send_mail(lab: &RecipeTestFixture, recipient: &str) -> io::Result<String> {
     let mut smtp = BufReader::new(lab.connect(25)?);
     let greeting = send_command(&mut smtp, "", "220 ")?;
     send_command(&mut smtp, "HELO client.example.org\r\n", "250 ")?;
@@ -118,7 +119,7 @@ fn send_mail(lab: &RecipeLab, recipient: &str) -> io::Result<String> {
 }
 
 /// Logs in over IMAPS, and returns the session with the name of its server.
-fn log_in(lab: &RecipeLab, authority: &CertificateAuthority) -> io::Result<(ImapSession, String)> {
+fn log_in(lab: &RecipeTestFixture, authority: &CertificateAuthority) -> io::Result<(ImapSession, String)> {
     let mut imap = BufReader::new(StreamOwned::new(tls_client(authority, HOST_NAME), lab.connect(993)?));
     let greeting = send_command(&mut imap, "", "* OK [CAPABILITY")?;
     send_command(&mut imap, "a LOGIN user secret\r\n", "a OK")?;

@@ -9,7 +9,7 @@ use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
 use super::fixture::{
-    BACKEND_HOST_NAMES, RecipeLab, SERVER_START_TIMEOUT, require_equal, retry_until_success,
+    BACKEND_HOST_NAMES, RecipeTestFixture, SERVER_START_TIMEOUT, require_equal, retry_until_success,
     wait_until_closed,
 };
 use super::sql_clients::PostgresSession;
@@ -24,12 +24,12 @@ const SERVER_ADDRESS_SQL: &str = "SELECT host(inet_server_addr())";
 #[test]
 #[ignore = "long: make recipes-test"]
 fn database_locks_are_released_and_clients_follow_the_new_primary() {
-    let mut lab = RecipeLab::new();
+    let mut lab = RecipeTestFixture::new();
     let _etcd = lab.start_script("client", "etcd.sh", &[]);
     let etcd = lab.host_ipv4_address("client").to_string();
     let primary = lab.start_script("srv1", "patroni.sh", &[&etcd]);
     retry_until_success("the first primary", SERVER_START_TIMEOUT, || {
-        direct_session(&lab)?.query("CREATE TABLE counter AS SELECT 0 AS value")
+        open_database_session_bypassing_vip(&lab)?.query("CREATE TABLE counter AS SELECT 0 AS value")
     });
     let _replicas = ["srv2", "srv3"].map(|host| lab.start_script(host, "patroni.sh", &[&etcd]));
     lab.apply_recipe("PostgreSQL");
@@ -47,8 +47,8 @@ fn database_locks_are_released_and_clients_follow_the_new_primary() {
 
     assert_lock_is_released_after_a_partition(&lab);
 
-    let mut idle = primary_session(&lab);
-    let mut transaction = primary_session(&lab);
+    let mut idle = open_session_on_primary(&lab);
+    let mut transaction = open_session_on_primary(&lab);
     transaction.query(&format!("BEGIN; {UPDATE_SQL}")).unwrap();
     lab.fail_over();
     transaction.query("COMMIT").expect("the transaction did not survive the balancer failover");
@@ -71,7 +71,7 @@ fn database_locks_are_released_and_clients_follow_the_new_primary() {
     }
 }
 
-fn assert_reads_use_both_replicas(lab: &RecipeLab) {
+fn assert_reads_use_both_replicas(lab: &RecipeTestFixture) {
     let replicas = BTreeSet::from(["srv2", "srv3"].map(|host| lab.host_ipv4_address(host).to_string()));
     retry_until_success("reads on both replicas", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let mut sessions =
@@ -82,7 +82,7 @@ fn assert_reads_use_both_replicas(lab: &RecipeLab) {
 }
 
 /// The server is unreachable when it is marked down, so it misses the balancer's first TCP reset.
-fn assert_lock_is_released_after_a_partition(lab: &RecipeLab) {
+fn assert_lock_is_released_after_a_partition(lab: &RecipeTestFixture) {
     let network = &lab.test_bed.cluster.lab;
     let (_holder, waiter) = hold_lock(lab);
     lab.cause_backend_failure("postgres", "pg1", || {
@@ -104,32 +104,36 @@ fn assert_lock_is_released_after_a_partition(lab: &RecipeLab) {
 /// Locks a row in an idle transaction through the VIP, and returns that session. Also returns a
 /// thread that waits for the same row on a direct connection. The thread's result is the time at
 /// which it got the lock.
-fn hold_lock(lab: &RecipeLab) -> (PostgresSession, JoinHandle<Instant>) {
-    let mut holder = primary_session(lab);
+fn hold_lock(lab: &RecipeTestFixture) -> (PostgresSession, JoinHandle<Instant>) {
+    let mut holder = open_session_on_primary(lab);
     holder.query(&format!("BEGIN; {UPDATE_SQL}")).unwrap();
-    let mut waiting = direct_session(lab).unwrap();
+    let mut waiting = open_database_session_bypassing_vip(lab).unwrap();
     waiting.stream.set_read_timeout(Some(2 * CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
     let waiter = std::thread::spawn(move || {
         waiting.query(UPDATE_SQL).expect("the lock was not released");
         Instant::now()
     });
     retry_until_success("the second writer to wait for the lock", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        require_equal(direct_session(lab)?.query("SELECT count(*) FROM pg_locks WHERE NOT granted")?, "1")
+        require_equal(
+            open_database_session_bypassing_vip(lab)?
+                .query("SELECT count(*) FROM pg_locks WHERE NOT granted")?,
+            "1",
+        )
     });
     (holder, waiter)
 }
 
-fn primary_session(lab: &RecipeLab) -> PostgresSession {
+fn open_session_on_primary(lab: &RecipeTestFixture) -> PostgresSession {
     lab.wait_for_backend_health("postgres", "pg1", "up");
     retry_until_success("a session on the primary", CLUSTER_STATE_WAIT_TIMEOUT, || {
         open_session(lab, PRIMARY_PORT)
     })
 }
 
-fn open_session(lab: &RecipeLab, port: u16) -> io::Result<PostgresSession> {
+fn open_session(lab: &RecipeTestFixture, port: u16) -> io::Result<PostgresSession> {
     PostgresSession::open(lab.connect(port)?)
 }
 
-fn direct_session(lab: &RecipeLab) -> io::Result<PostgresSession> {
+fn open_database_session_bypassing_vip(lab: &RecipeTestFixture) -> io::Result<PostgresSession> {
     PostgresSession::open(lab.connect_directly("srv1", PRIMARY_PORT)?)
 }

@@ -13,7 +13,8 @@ use komainu_tests::RESPONSE_TIMEOUT;
 use socket2::{Domain, Socket, Type};
 
 use super::fixture::{
-    RecipeLab, require_equal, retry_until_success, start_fake_server, vip_with_port, wait_until_closed,
+    RecipeTestFixture, require_equal, retry_until_success, start_fake_server, vip_with_port,
+    wait_until_closed,
 };
 
 const RDP_PORT: u16 = 3389;
@@ -25,11 +26,14 @@ const X224_CONNECTION_CONFIRM: [u8; 19] =
 
 #[test]
 fn clients_return_to_their_server_after_a_failure_and_a_failover() {
-    let mut lab = RecipeLab::new();
+    let mut lab = RecipeTestFixture::new();
     let [first_hangs, _] = ["srv1", "srv2"].map(|host| start_server(&lab, host));
     let clients: Vec<IpAddr> = (50..66).map(|number| addr::service_segment_addresses(number)[0]).collect();
     for client in &clients {
-        lab.test_bed.client().add_address(SERVICE_SEGMENT, *client, addr::PREFIX_LENGTHS.0).unwrap();
+        lab.test_bed
+            .client()
+            .add_address(SERVICE_SEGMENT, *client, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0)
+            .unwrap();
     }
     let (early, late) = clients.split_at(8);
     lab.apply_recipe("Remote Desktop");
@@ -43,13 +47,17 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
     let sessions: Vec<_> = early.iter().map(|client| log_in(&lab, *client).unwrap()).collect();
     let servers: Vec<String> = sessions.iter().map(|(_, server)| server.clone()).collect();
     assert!(servers.iter().any(|server| *server != servers[0]), "all clients got {}", servers[0]);
-    assert_eq!(servers_for_clients(&lab, early), servers, "a second connection reached another server");
+    assert_eq!(
+        server_name_for_each_client(&lab, early),
+        servers,
+        "a second connection reached another server"
+    );
 
     first_hangs.store(true, Ordering::Relaxed);
     for (stream, _) in sessions.iter().filter(|(_, server)| server == "srv1") {
         wait_until_closed(stream);
     }
-    assert_eq!(servers_for_clients(&lab, early), ["srv2"; 8]);
+    assert_eq!(server_name_for_each_client(&lab, early), ["srv2"; 8]);
     drop(sessions);
 
     // The recovered server has no connections, so only source IP persistence keeps these clients
@@ -58,19 +66,19 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
     first_hangs.store(false, Ordering::Relaxed);
     lab.wait_for_backend_health("rdp", "rds1", "up");
     connect_new_client_to_server(&lab, "srv1", &mut unused);
-    assert_eq!(servers_for_clients(&lab, early), ["srv2"; 8], "clients moved when a server returned");
-    let late_servers = servers_for_clients(&lab, late);
+    assert_eq!(server_name_for_each_client(&lab, early), ["srv2"; 8], "clients moved when a server returned");
+    let late_servers = server_name_for_each_client(&lab, late);
     assert!(late_servers.iter().any(|server| server == "srv1"), "the returned server got no new client");
 
     lab.wait_until_backend_healthy_everywhere("rdp", "rds1");
     lab.fail_over();
-    assert_eq!(servers_for_clients(&lab, early), ["srv2"; 8], "clients moved in the failover");
-    assert_eq!(servers_for_clients(&lab, late), late_servers, "clients moved in the failover");
+    assert_eq!(server_name_for_each_client(&lab, early), ["srv2"; 8], "clients moved in the failover");
+    assert_eq!(server_name_for_each_client(&lab, late), late_servers, "clients moved in the failover");
 }
 
 /// Starts a mock RDP server. While the returned flag is set, it accepts connections but does not
 /// respond.
-fn start_server(lab: &RecipeLab, host: &'static str) -> Arc<AtomicBool> {
+fn start_server(lab: &RecipeTestFixture, host: &'static str) -> Arc<AtomicBool> {
     let flag = Arc::new(AtomicBool::new(false));
     let hangs = flag.clone();
     start_fake_server(lab.test_bed.host(host), RDP_PORT, move |mut stream| {
@@ -86,7 +94,7 @@ fn start_server(lab: &RecipeLab, host: &'static str) -> Arc<AtomicBool> {
 }
 
 /// Connects from the address `client`, and returns the connection with the name of its server.
-fn log_in(lab: &RecipeLab, client: IpAddr) -> io::Result<(TcpStream, String)> {
+fn log_in(lab: &RecipeTestFixture, client: IpAddr) -> io::Result<(TcpStream, String)> {
     let socket = lab.test_bed.client().run_in_namespace(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
     socket.bind(&SocketAddr::new(client, 0).into())?;
     socket.connect_timeout(&vip_with_port(RDP_PORT).into(), RESPONSE_TIMEOUT)?;
@@ -101,14 +109,17 @@ fn log_in(lab: &RecipeLab, client: IpAddr) -> io::Result<(TcpStream, String)> {
 /// Waits until the data path sends a new client to `host`, and returns that connection. Each
 /// attempt takes a host number from `unused`, because persistence keeps a client on its first
 /// server.
-fn connect_new_client_to_server(lab: &RecipeLab, host: &str, unused: &mut Range<u8>) -> TcpStream {
+fn connect_new_client_to_server(lab: &RecipeTestFixture, host: &str, unused: &mut Range<u8>) -> TcpStream {
     retry_until_success(
         &format!("a new client to reach {host}"),
         CLUSTER_STATE_WAIT_TIMEOUT,
         || -> io::Result<TcpStream> {
             let number = unused.next().unwrap_or_else(|| panic!("no new client reached {host}"));
             let client = addr::service_segment_addresses(number)[0];
-            lab.test_bed.client().add_address(SERVICE_SEGMENT, client, addr::PREFIX_LENGTHS.0).unwrap();
+            lab.test_bed
+                .client()
+                .add_address(SERVICE_SEGMENT, client, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0)
+                .unwrap();
             let (stream, server) = log_in(lab, client)?;
             require_equal(server.as_str(), host)?;
             Ok(stream)
@@ -117,6 +128,6 @@ fn connect_new_client_to_server(lab: &RecipeLab, host: &str, unused: &mut Range<
 }
 
 /// Connects each client once, and returns the names of their servers.
-fn servers_for_clients(lab: &RecipeLab, clients: &[IpAddr]) -> Vec<String> {
+fn server_name_for_each_client(lab: &RecipeTestFixture, clients: &[IpAddr]) -> Vec<String> {
     clients.iter().map(|client| log_in(lab, *client).unwrap().1).collect()
 }

@@ -11,10 +11,10 @@ use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::process::Process;
 
 use super::fixture::{
-    BACKEND_HOST_NAMES, RecipeLab, code_blocks, require_equal, retry_until_success, wait_until_closed,
+    BACKEND_HOST_NAMES, RecipeTestFixture, code_blocks, require_equal, retry_until_success, wait_until_closed,
 };
 
-const MANUAL_SECTION: &str = "Redis";
+const RECIPE_SECTION_HEADING: &str = "Redis";
 const REDIS_PORT: u16 = 6379;
 /// The failure detection time that the Redis recipe promises: three health check intervals and one
 /// timeout.
@@ -60,24 +60,24 @@ fn writes_move_within_the_detection_time() {
     }
 }
 
-fn start_replicated_redis() -> (RecipeLab, [Process; 3]) {
-    let mut lab = RecipeLab::new();
+fn start_replicated_redis() -> (RecipeTestFixture, [Process; 3]) {
+    let mut lab = RecipeTestFixture::new();
     let servers = BACKEND_HOST_NAMES.map(|host| start_server(&lab, host));
     for replica in ["srv2", "srv3"] {
         make_replica_of(&lab, replica, "srv1");
     }
-    lab.apply_recipe(MANUAL_SECTION);
+    lab.apply_recipe(RECIPE_SECTION_HEADING);
     wait_until_server_accepts_write(&lab, "srv1");
     lab.wait_until_healthy();
     (lab, servers)
 }
 
-fn start_server(lab: &RecipeLab, host: &str) -> Process {
+fn start_server(lab: &RecipeTestFixture, host: &str) -> Process {
     let directory = lab.data_dir();
     let file = directory.join(format!("{host}.conf"));
     let settings =
         format!("protected-mode no\nsave \"\"\ndbfilename {host}.rdb\nrepl-diskless-sync-delay 0\n");
-    fs::write(&file, settings + &code_blocks(MANUAL_SECTION)[1]).unwrap();
+    fs::write(&file, settings + &code_blocks(RECIPE_SECTION_HEADING)[1]).unwrap();
     // Debian's redis-server is a link to this binary, whose package installs no systemd service.
     let mut server = Command::new("redis-check-rdb");
     server.arg0("redis-server").arg(file).current_dir(directory);
@@ -92,18 +92,18 @@ fn send_command(mut stream: &TcpStream, line: &str) -> io::Result<String> {
     Ok(reply.trim_end().to_owned())
 }
 
-fn run_config_command(lab: &RecipeLab, host: &str, line: &str) {
+fn run_config_command(lab: &RecipeTestFixture, host: &str, line: &str) {
     retry_until_success(&format!("{host} to accept {line}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
         require_equal(send_command(&lab.connect_directly(host, REDIS_PORT)?, line)?, "+OK")
     });
 }
 
-fn make_replica_of(lab: &RecipeLab, replica: &str, primary: &str) {
+fn make_replica_of(lab: &RecipeTestFixture, replica: &str, primary: &str) {
     run_config_command(lab, replica, &format!("REPLICAOF {} {REDIS_PORT}", lab.host_ipv4_address(primary)));
 }
 
 /// Writes through the VIP on a new connection, and fails unless `host` accepted the write.
-fn write_and_verify_redis_server(lab: &RecipeLab, host: &str) -> io::Result<()> {
+fn verify_write_reaches_host(lab: &RecipeTestFixture, host: &str) -> io::Result<()> {
     let stream = lab.connect(REDIS_PORT)?;
     require_equal(send_command(&stream, "SET key value")?, "+OK")?;
     // INFO shows the name of the configuration file, which is the name of the host.
@@ -112,15 +112,15 @@ fn write_and_verify_redis_server(lab: &RecipeLab, host: &str) -> io::Result<()> 
     require_equal(send_command(&stream, host_name)?, format!("+{host}"))
 }
 
-fn wait_until_server_accepts_write(lab: &RecipeLab, host: &str) {
+fn wait_until_server_accepts_write(lab: &RecipeTestFixture, host: &str) {
     retry_until_success(&format!("a write on {host}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
-        write_and_verify_redis_server(lab, host)
+        verify_write_reaches_host(lab, host)
     });
 }
 
-fn assert_all_writes_reach_server(lab: &RecipeLab, host: &str) {
+fn assert_all_writes_reach_server(lab: &RecipeTestFixture, host: &str) {
     for _ in 0..20 {
-        write_and_verify_redis_server(lab, host)
+        verify_write_reaches_host(lab, host)
             .unwrap_or_else(|error| panic!("a write did not reach {host}: {error}"));
     }
 }

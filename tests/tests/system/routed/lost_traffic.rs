@@ -8,7 +8,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::standard::ECHO_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::bird::ROUTED_VIPS;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand};
 
 const BGP_PORT: u16 = 179;
 
@@ -37,7 +37,7 @@ fn traffic_to_a_former_owner_and_an_unconfigured_uplink_raise_warnings() {
         has_remote_client: true,
         ..StandardTopology::default()
     };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     for node in ["lb1", "lb2"] {
         bed.cluster.append_node_config(node, "[routing]\ndaemon = \"other\"\n").unwrap();
     }

@@ -12,7 +12,7 @@ use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::clients::tls_greeting;
+use super::clients::fetch_backend_greeting_over_tls;
 use super::greeting_server::{self, Client, fetch_greeting};
 use super::{Fixture, service_with_backend_count, tcp_mode_service, wait_until};
 
@@ -176,7 +176,7 @@ fn backends_change_without_a_reload(fixture: &mut Fixture) {
     });
     let is_new = |line: String| line.starts_with("be3 ") && line.ends_with(" tls");
     wait_until("the added backend to serve", || {
-        (0..3).all(|_| tls_greeting(&fixture.test_bed).is_ok_and(is_new))
+        (0..3).all(|_| fetch_backend_greeting_over_tls(&fixture.test_bed).is_ok_and(is_new))
     });
     assert_eq!(http_service::all_proxy_pids(&fixture.test_bed), processes);
 }

@@ -73,7 +73,7 @@ fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
 
 /// Connects to the service that terminates TLS, and returns the greeting line that its backend
 /// sends.
-pub fn tls_greeting(bed: &TestBed) -> io::Result<String> {
+pub fn fetch_backend_greeting_over_tls(bed: &TestBed) -> io::Result<String> {
     let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
     let tls = ClientConnection::new(config, CERTIFICATE_HOST_NAME.try_into().unwrap()).unwrap();
     let client =
@@ -92,7 +92,7 @@ fn proxy_header_names_the_client_and_the_vip(fixture: &mut Fixture) {
         assert!(line.ends_with(&format!(" {own} {at}")), "{line}");
         assert!(client.receives_echo("HELO") && client.half_close_and_read_reply());
     }
-    let line = tls_greeting(bed).unwrap();
+    let line = fetch_backend_greeting_over_tls(bed).unwrap();
     assert!(line.ends_with(&format!(" {} {}:465 tls", host.ipv4_address(SERVICE_SEGMENT), vip(0))), "{line}");
 }
 

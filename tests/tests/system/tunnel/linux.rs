@@ -15,7 +15,7 @@ use komainu_lab::{Lab, standard};
 use komainu_tests::vm::kernel::Kernel;
 use komainu_tests::vm::machine::{Accelerator, Disk, VirtualMachine, VmFiles};
 use komainu_tests::vm::{disk, initramfs};
-use komainu_tests::{MachineUsage as Place, TestBed, vip};
+use komainu_tests::{TestBed, TestCpuDemand as Place, vip};
 
 use super::{ENCAPSULATIONS, tunnel_service};
 

@@ -10,7 +10,7 @@ use komainu_lab::traffic::http::{get, upload};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Lab, standard};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 
 use super::{ENCAPSULATIONS, tunnel_service};
 
@@ -44,7 +44,7 @@ fn path_mtu_config(lab: &Lab) -> ClusterConfigBuilder {
 
 /// Sends a full-size datagram without "don't fragment" to each UDP service, until the backend has
 /// received it intact.
-fn assert_full_datagrams_arrive(bed: &TestBed) {
+fn assert_mtu_sized_datagrams_arrive(bed: &TestBed) {
     let payload: Vec<u8> = (0..MTU_SIZED_UDP_PAYLOAD_LEN).map(|n| (n % 251) as u8).collect();
     let sender = bed.host("watch").run_in_namespace(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     for (kind, port) in ENCAPSULATIONS {
@@ -67,7 +67,7 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
         has_remote_client: true,
         ..StandardTopology::default()
     };
-    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     // The user-space tunnel endpoint does not accept packets with offloaded checksums.
     bed.client().disable_checksum_offload().unwrap();
     bed.host("watch").disable_checksum_offload().unwrap();
@@ -75,15 +75,15 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
     bed.host("watch").set_sysctl("ipv4/ip_no_pmtu_disc", "1").unwrap();
     let far = bed.host("far");
     let [v4, v6] = addr::remote_segment_addresses(BACKEND_HOST_NUMBERS[1]);
-    far.add_address(REMOTE_SEGMENT, v4, addr::PREFIX_LENGTHS.0).unwrap();
-    far.add_address(REMOTE_SEGMENT, v6, addr::PREFIX_LENGTHS.1).unwrap();
+    far.add_address(REMOTE_SEGMENT, v4, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0).unwrap();
+    far.add_address(REMOTE_SEGMENT, v6, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.1).unwrap();
     let _endpoint = TunnelEndpoint::open(far, [vip(0), vip(1)]).unwrap();
     let all: Vec<SocketAddr> =
         ENCAPSULATIONS.iter().flat_map(|(_, port)| [0, 1].map(|f| (vip(f), *port).into())).collect();
     let listens: Vec<ListenSpec> = all.iter().copied().map(ListenSpec::Http).collect();
     let _server = Server::start(far, "far", &listens).unwrap();
     bed.form_cluster(path_mtu_config);
-    assert_full_datagrams_arrive(&bed);
+    assert_mtu_sized_datagrams_arrive(&bed);
 
     bed.host("router").set_mtu(REMOTE_SEGMENT, BOTTLENECK_LINK_MTU).unwrap();
     // Test GUE second, because the client caches the path MTU to the VIP. GUE needs a smaller MTU
@@ -97,7 +97,7 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
             .run_in_namespace(|| upload(at, 256 << 10, UPLOAD_TIMEOUT))
             .unwrap_or_else(|e| panic!("to {at} over the narrow link: {e}"));
     }
-    assert_full_datagrams_arrive(&bed);
+    assert_mtu_sized_datagrams_arrive(&bed);
 }
 
 komainu_tests::system_on_every_lane!(oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link);

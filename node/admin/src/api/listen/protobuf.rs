@@ -17,11 +17,11 @@ const MAX_DEPTH: usize = 16;
 /// Checks the body of a gRPC request, which must be exactly one length-prefixed message.
 ///
 /// # Errors
-/// Fails if the framing is invalid, or if [`check_message`] fails.
+/// Fails if the framing is invalid, or if [`check_protobuf_message_limits`] fails.
 pub fn check_grpc_frame(kind: &MessageDescriptor, body: &[u8]) -> Result<(), Status> {
     match body.split_first_chunk::<5>() {
         Some((&[0, a, b, c, d], message)) if u32::from_be_bytes([a, b, c, d]) as usize == message.len() => {
-            check_message(kind, message)
+            check_protobuf_message_limits(kind, message)
         }
         Some((&[1, ..], _)) => Err(Status::unimplemented("compressed requests are not supported")),
         _ => Err(Status::invalid_argument("invalid request: expected exactly one gRPC message")),
@@ -32,14 +32,15 @@ pub fn check_grpc_frame(kind: &MessageDescriptor, body: &[u8]) -> Result<(), Sta
 ///
 /// # Errors
 /// Fails if the message is malformed or exceeds a limit.
-pub fn check_message(kind: &MessageDescriptor, message: &[u8]) -> Result<(), Status> {
+pub fn check_protobuf_message_limits(kind: &MessageDescriptor, message: &[u8]) -> Result<(), Status> {
     MessageAndValueCounts::default().add(kind, message, 0)?;
     let services = match kind.name() {
         "ApplyRequest" => ApplyRequest::decode(message).map(|r| r.document.unwrap_or_default().services),
         "ServiceAddRequest" => ServiceAddRequest::decode(message).map(|r| r.service.into_iter().collect()),
         _ => return Ok(()),
     };
-    size::check_size_limits(&services.map_err(malformed_request_error)?).map_err(errors::from_convert_error)
+    size::check_size_limits(&services.map_err(malformed_request_error)?)
+        .map_err(errors::status_from_conversion_error)
 }
 
 #[derive(Default)]

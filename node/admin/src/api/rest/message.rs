@@ -155,7 +155,7 @@ mod tests {
     use super::super::calls::{SERVICE_DESCRIPTOR, find_method};
     use super::*;
 
-    fn read_call_request(call: &str, json: Json) -> Result<DynamicMessage, String> {
+    fn parse_rpc_request_from_json(call: &str, json: Json) -> Result<DynamicMessage, String> {
         message_from_json(&find_method(call).unwrap().input(), json.as_object().unwrap())
             .map_err(|error| format!("{}: {} ({})", error.field, error.reason, error.value))
     }
@@ -166,7 +166,7 @@ mod tests {
             let given =
                 json!({ "address": "192.0.2.11", "admin": admin, "drain_deadline_ms": "5", "service": null });
             let read: BackendSetAdminRequest =
-                read_call_request("BackendSetAdmin", given).unwrap().transcode_to().unwrap();
+                parse_rpc_request_from_json("BackendSetAdmin", given).unwrap().transcode_to().unwrap();
             let meant = BackendSetAdminRequest {
                 admin: AdminState::Draining as i32,
                 drain_deadline_ms: Some(5),
@@ -201,7 +201,7 @@ mod tests {
             ),
             ("Apply", json!({ "document": { "services": {} } }), "document.services: is not a list ()"),
         ] {
-            assert_eq!(read_call_request(call, given).unwrap_err(), says);
+            assert_eq!(parse_rpc_request_from_json(call, given).unwrap_err(), says);
         }
     }
 

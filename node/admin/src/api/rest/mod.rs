@@ -48,7 +48,7 @@ use tonic::{Status, Streaming};
 
 use self::body::{JSON_MEDIA_TYPE, NDJSON_MEDIA_TYPE, TOML_MEDIA_TYPE, accepts_only_media_type};
 use self::error_response::ErrorResponse;
-use self::request::CallRequest;
+use self::request::TranscodedGrpcRequest;
 use super::errors;
 use super::listen::admission::{self, AdmissionControl};
 use super::service::AdminService;
@@ -59,7 +59,7 @@ pub(super) fn routes(
     admin: AdminServer<AdminService>,
     admission: Arc<AdmissionControl>,
 ) -> Router {
-    grpc.route("/v1/{call}", any(serve_call).with_state((admin, admission)))
+    grpc.route("/v1/{call}", any(serve_rpc_over_rest).with_state((admin, admission)))
         .route("/openapi.json", get(serve_openapi))
         .fallback(serve_not_found)
         .layer(middleware::from_fn(csrf::reject_browser_requests))
@@ -72,7 +72,8 @@ pub(super) fn routes(
 pub fn read_json_request(call_index: usize, body: &[u8]) -> (String, Result<Vec<u8>, String>) {
     let calls: Vec<MethodDescriptor> = calls::SERVICE_DESCRIPTOR.methods().collect();
     let call = &calls[call_index % calls.len()];
-    let request = CallRequest::from_body(&call.input(), &Uri::default(), &HeaderMap::new(), body.to_vec());
+    let request =
+        TranscodedGrpcRequest::from_body(&call.input(), &Uri::default(), &HeaderMap::new(), body.to_vec());
     (call.name().to_owned(), request.map(|request| request.protobuf_bytes).map_err(|error| error.detail()))
 }
 
@@ -92,7 +93,7 @@ async fn serve_not_found(request: Request) -> Response {
     ErrorResponse::new(StatusCode::NOT_FOUND, reason).into_response()
 }
 
-async fn serve_call(
+async fn serve_rpc_over_rest(
     State((admin, admission)): State<(AdminServer<AdminService>, Arc<AdmissionControl>)>,
     Path(name): Path<String>,
     request: Request,
@@ -125,11 +126,17 @@ async fn serve_call(
     let upload = admission.read_body(role, body).await?;
     let (kind, method, uri, headers) = (call.input(), parts.method, parts.uri, parts.headers);
     let parse = move |body| match method {
-        Method::GET => CallRequest::from_query(&kind, &uri),
-        _ => CallRequest::from_body(&kind, &uri, &headers, body),
+        Method::GET => TranscodedGrpcRequest::from_query(&kind, &uri),
+        _ => TranscodedGrpcRequest::from_body(&kind, &uri, &headers, body),
     };
-    let (CallRequest { protobuf_bytes: encoded, is_endless_stream: follows, toml_line_numbers: lines }, slot) =
-        admission.parse_body(upload, parse).await?;
+    let (
+        TranscodedGrpcRequest {
+            protobuf_bytes: encoded,
+            is_endless_stream: follows,
+            toml_line_numbers: lines,
+        },
+        slot,
+    ) = admission.parse_body(upload, parse).await?;
 
     // The request extensions hold the connection details that identify the caller.
     let request = tonic::Request::from_parts(MetadataMap::new(), parts.extensions, encoded);
@@ -148,7 +155,7 @@ async fn serve_call(
         return Ok(if wants_json && !follows {
             stream_as_array(messages)
         } else {
-            stream_as_lines(messages)
+            stream_as_ndjson(messages)
         });
     }
     let response = messages.message().await.map_err(with_lines)?;
@@ -161,7 +168,7 @@ async fn serve_call(
 }
 
 /// Streams one JSON object per line. An error during the stream aborts the transfer.
-fn stream_as_lines(messages: Streaming<DynamicMessage>) -> Response {
+fn stream_as_ndjson(messages: Streaming<DynamicMessage>) -> Response {
     let lines = messages.map(|message| message.map(|message| json_line("", &message)));
     ([(header::CONTENT_TYPE, NDJSON_MEDIA_TYPE)], Body::from_stream(lines)).into_response()
 }
@@ -196,8 +203,8 @@ fn json_line(prefix: &str, message: &DynamicMessage) -> Bytes {
 fn document_as_toml(response: &DynamicMessage, field: &FieldDescriptor) -> Result<String, Status> {
     let document = response.get_field(field);
     let document = document.as_message().and_then(|document| document.transcode_to::<Document>().ok());
-    let document =
-        domain::Document::try_from(&document.unwrap_or_default()).map_err(errors::from_convert_error)?;
+    let document = domain::Document::try_from(&document.unwrap_or_default())
+        .map_err(errors::status_from_conversion_error)?;
     Ok(to_editable_toml(&document))
 }
 

@@ -19,7 +19,7 @@ use crate::api::errors;
 use crate::api::listen::protobuf;
 
 /// A request that is ready for the gRPC service.
-pub struct CallRequest {
+pub struct TranscodedGrpcRequest {
     /// The encoded protobuf message.
     pub protobuf_bytes: Vec<u8>,
     /// Whether the request sets `follow`. The response to such a request never ends.
@@ -28,15 +28,15 @@ pub struct CallRequest {
     pub toml_line_numbers: Option<FieldLineNumbers>,
 }
 
-impl CallRequest {
+impl TranscodedGrpcRequest {
     /// Reads a `GET` request.
     ///
     /// # Errors
     /// Fails if a field is unknown or has an invalid value.
-    pub fn from_query(kind: &MessageDescriptor, uri: &Uri) -> Result<CallRequest, ErrorResponse> {
+    pub fn from_query(kind: &MessageDescriptor, uri: &Uri) -> Result<TranscodedGrpcRequest, ErrorResponse> {
         let message = message::message_from_json(kind, &query_fields(kind, uri)?)
-            .map_err(errors::from_convert_error)?;
-        Ok(CallRequest::encode(message))
+            .map_err(errors::status_from_conversion_error)?;
+        Ok(TranscodedGrpcRequest::encode(message))
     }
 
     /// Reads a `POST` request. Query parameters override the fields of a JSON body, and are the
@@ -49,27 +49,32 @@ impl CallRequest {
         uri: &Uri,
         headers: &HeaderMap,
         body: Vec<u8>,
-    ) -> Result<CallRequest, ErrorResponse> {
+    ) -> Result<TranscodedGrpcRequest, ErrorResponse> {
         if content_type(headers).starts_with(TOML_MEDIA_TYPE) {
-            return CallRequest::from_toml(kind, uri, body);
+            return TranscodedGrpcRequest::from_toml(kind, uri, body);
         }
         let mut fields = parse_object(&decode_text("body", body)?)?;
         fields.append(&mut query_fields(kind, uri)?);
-        let message = message::message_from_json(kind, &fields).map_err(errors::from_convert_error)?;
+        let message =
+            message::message_from_json(kind, &fields).map_err(errors::status_from_conversion_error)?;
         // Free the parsed JSON before encoding, to limit the peak memory use of a large request.
         drop(fields);
-        let request = CallRequest::encode(message);
-        protobuf::check_message(kind, &request.protobuf_bytes)?;
+        let request = TranscodedGrpcRequest::encode(message);
+        protobuf::check_protobuf_message_limits(kind, &request.protobuf_bytes)?;
         Ok(request)
     }
 
-    fn from_toml(kind: &MessageDescriptor, uri: &Uri, body: Vec<u8>) -> Result<CallRequest, ErrorResponse> {
+    fn from_toml(
+        kind: &MessageDescriptor,
+        uri: &Uri,
+        body: Vec<u8>,
+    ) -> Result<TranscodedGrpcRequest, ErrorResponse> {
         let field = calls::find_cluster_config_field(kind).ok_or_else(|| {
             let reason = "this call does not accept TOML: send its fields as application/json";
             ErrorResponse::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason)
         })?;
         let parsed = document::parse("document", &decode_text("document", body)?)?;
-        let mut request = CallRequest::from_query(kind, uri)?;
+        let mut request = TranscodedGrpcRequest::from_query(kind, uri)?;
         // Appending an encoded field to an encoded message sets that field.
         prost::encoding::message::encode(
             field.number(),
@@ -78,15 +83,15 @@ impl CallRequest {
         );
         // The TOML parser limits the length of each array of tables, but not the total number of
         // tables.
-        protobuf::check_message(kind, &request.protobuf_bytes)?;
+        protobuf::check_protobuf_message_limits(kind, &request.protobuf_bytes)?;
         request.toml_line_numbers = Some(parsed.field_line_numbers);
         Ok(request)
     }
 
-    fn encode(message: DynamicMessage) -> CallRequest {
+    fn encode(message: DynamicMessage) -> TranscodedGrpcRequest {
         let follows =
             message.get_field_by_name("follow").is_some_and(|follow| follow.as_bool() == Some(true));
-        CallRequest {
+        TranscodedGrpcRequest {
             protobuf_bytes: message.encode_to_vec(),
             is_endless_stream: follows,
             toml_line_numbers: None,

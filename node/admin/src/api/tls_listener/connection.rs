@@ -36,7 +36,7 @@ pub struct AdminConnection {
     /// A future that completes when the connection must close. This happens when the client
     /// certificate is no longer trusted or the listener evicts the connection. The field is `None`
     /// afterwards.
-    trust_lost: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    close_signal_future: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl AdminConnection {
@@ -58,14 +58,18 @@ impl AdminConnection {
             warn!(target: AUDIT_LOG_TARGET, name, serial = client.serial, reason, "remote administration: closed a connection");
         };
         // Without `unconstrained`, a task that has used up its Tokio budget would skip the check.
-        AdminConnection { stream, trust_lost: Some(Box::pin(tokio::task::unconstrained(distrusted))) }
+        AdminConnection {
+            stream,
+            close_signal_future: Some(Box::pin(tokio::task::unconstrained(distrusted))),
+        }
     }
 
     fn check_trust(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        if self.trust_lost.as_mut().is_some_and(|future| future.as_mut().poll(context).is_pending()) {
+        if self.close_signal_future.as_mut().is_some_and(|future| future.as_mut().poll(context).is_pending())
+        {
             return Ok(());
         }
-        self.trust_lost = None;
+        self.close_signal_future = None;
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the node closed the connection"))
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use komainu_cluster::shell::ClusterView;
 use komainu_config::files;
-use komainu_config::node::RemoteAdmin;
+use komainu_config::node::RemoteAdminListenerConfig;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -38,7 +38,7 @@ pub struct TlsFiles {
 impl TlsFiles {
     /// Reads the certificate, key and client CA files, or returns the reason why one of them is
     /// unusable.
-    pub fn read(remote: &RemoteAdmin) -> Result<Self, String> {
+    pub fn read(remote: &RemoteAdminListenerConfig) -> Result<Self, String> {
         let read = |path: &Path, kind| {
             files::read_pem(path, kind).map_err(|error| format!("{}: {error}", path.display()))
         };
@@ -53,7 +53,7 @@ impl TlsFiles {
     /// unless `view` is given.
     pub fn load(
         &self,
-        remote: &RemoteAdmin,
+        remote: &RemoteAdminListenerConfig,
         view: Option<watch::Receiver<Arc<ClusterView>>>,
     ) -> Result<TlsSettings, String> {
         let certificates = |text: &str, path: &Path| {
@@ -114,7 +114,7 @@ impl TlsSettings {
 /// Unusable files leave the previous settings active, because a certificate and its key cannot be
 /// replaced at the same instant.
 pub async fn reload_on_change(
-    remote: RemoteAdmin,
+    remote: RemoteAdminListenerConfig,
     loaded: TlsFiles,
     view: watch::Receiver<Arc<ClusterView>>,
     settings: watch::Sender<TlsSettings>,

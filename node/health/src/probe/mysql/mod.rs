@@ -9,7 +9,9 @@ mod password;
 use std::collections::HashMap;
 
 use super::role::verify_replication_role;
-use super::session::{CheckSession, MAX_RECEIVED_BYTES, credentials, quote_response, split_at_nul};
+use super::session::{
+    CheckSession, MAX_RECEIVED_BYTES, credentials, format_redacted_response_excerpt, split_at_nul,
+};
 use password::AuthPlugin;
 
 const PROTOCOL_VERSION: u8 = 10;
@@ -41,7 +43,7 @@ const NONCE_LEN: usize = 20;
 /// The maximum number of packets from the server during a login. A regular login has up to four.
 const MAX_LOGIN_PACKETS: usize = 6;
 
-const VARIABLES_QUERY: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('read_only', 'offline_mode', \
+const SHOW_VARIABLES_QUERY: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('read_only', 'offline_mode', \
                                'wsrep_on', 'wsrep_provider', 'wsrep_reject_queries', 'pxc_maint_mode')";
 const GALERA_QUERY: &str = "SHOW GLOBAL STATUS WHERE Variable_name IN ('wsrep_cluster_status', \
                             'wsrep_local_state_comment', 'wsrep_ready')";
@@ -53,7 +55,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
     client.log_in().await?;
     client.session.quit_message = QUIT_PACKET;
     client.session.expected_response = "the query result".to_owned();
-    let variables = client.run_show_statement(VARIABLES_QUERY).await?;
+    let variables = client.run_show_statement(SHOW_VARIABLES_QUERY).await?;
     let differs =
         |name: &str, usual: &str| variables.get(name).is_some_and(|v| !v.eq_ignore_ascii_case(usual));
     for (name, usual) in
@@ -172,7 +174,7 @@ impl MysqlClient<'_, '_> {
                         return Err(format!(
                             "unsupported authentication plugin \"{}\": check that the MySQL user exists and \
                              uses mysql_native_password or caching_sha2_password",
-                            quote_response(check, name)
+                            format_redacted_response_excerpt(check, name)
                         ));
                     };
                     nonce = new_nonce.to_vec();
@@ -205,7 +207,7 @@ impl MysqlClient<'_, '_> {
                 next_column(&mut row).zip(next_column(&mut row)).ok_or("invalid query result")?;
             values.insert(
                 String::from_utf8_lossy(name).to_lowercase(),
-                quote_response(self.session.check_settings, value),
+                format_redacted_response_excerpt(self.session.check_settings, value),
             );
         }
     }
@@ -225,7 +227,10 @@ impl MysqlClient<'_, '_> {
             [ERR_PACKET, low, high, b'#', _, _, _, _, _, message @ ..]
             | [ERR_PACKET, low, high, message @ ..] => {
                 let code = u16::from_le_bytes([*low, *high]);
-                Err(format!("MySQL error {code}: {}", quote_response(self.session.check_settings, message)))
+                Err(format!(
+                    "MySQL error {code}: {}",
+                    format_redacted_response_excerpt(self.session.check_settings, message)
+                ))
             }
             _ => Ok(packet),
         }

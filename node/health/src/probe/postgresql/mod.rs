@@ -7,7 +7,9 @@
 mod scram;
 
 use super::role::verify_replication_role;
-use super::session::{CheckSession, MAX_RECEIVED_BYTES, credentials, quote_response, split_at_nul};
+use super::session::{
+    CheckSession, MAX_RECEIVED_BYTES, credentials, format_redacted_response_excerpt, split_at_nul,
+};
 use scram::ScramExchange;
 pub(super) use scram::ScramKeyCache;
 
@@ -162,7 +164,10 @@ async fn read_message(session: &mut CheckSession<'_>) -> Result<(u8, Vec<u8>), S
     while !fields.is_empty() {
         let (field, rest) = split_at_nul(fields);
         if let Some(message) = field.strip_prefix(b"M") {
-            return Err(format!("PostgreSQL error: {}", quote_response(session.check_settings, message)));
+            return Err(format!(
+                "PostgreSQL error: {}",
+                format_redacted_response_excerpt(session.check_settings, message)
+            ));
         }
         fields = rest;
     }

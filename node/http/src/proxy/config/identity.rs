@@ -18,7 +18,7 @@ use crate::proxy::quote::quote;
 /// Prefixes of the headers that the proxy sets on every listener.
 const PROXY_HEADER_PREFIXES: [&str; 2] = ["x-forwarded-", "x-ssl-client-"];
 /// Prefixes of the headers that name an authenticated user. `IDENTITY` in `script.lua` must match.
-const LOGIN_HEADER_PREFIXES: [&str; 7] = [
+const AUTHENTICATED_USER_HEADER_PREFIXES: [&str; 7] = [
     "remote-",
     "x-authentik-",
     "x-auth-request-",
@@ -30,8 +30,8 @@ const LOGIN_HEADER_PREFIXES: [&str; 7] = [
 /// The maximum number of `-` and `_` separators in a header name. Up to this limit, the proxy
 /// removes alternative spellings such as `X_User` for `X-User`. Each separator doubles the number
 /// of HAProxy rules.
-const MAX_HEADER_NAME_SEPARATORS: usize = 4;
-const IF_HEADER_NAME_HAS_UNDERSCORE: &str = " if { var(txn.has_underscore) -m found }";
+const MAX_SEPARATORS_IN_HEADER_NAME: usize = 4;
+const HEADER_NAME_HAS_UNDERSCORE_CONDITION: &str = " if { var(txn.has_underscore) -m found }";
 
 /// Writes the frontend rules that remove the client's identity headers and set the proxy's own.
 pub fn render_frontend_rules(out: &mut String, listener: &Listener, port: u16) {
@@ -88,8 +88,8 @@ fn render_forwarded_headers(out: &mut String, listener: &Listener, port: u16) {
 }
 
 /// Writes the backend rules that remove login headers. Such headers name an authenticated user.
-pub fn remove_login_headers(out: &mut String) {
-    for prefix in LOGIN_HEADER_PREFIXES {
+pub fn render_user_header_removal_rules(out: &mut String) {
+    for prefix in AUTHENTICATED_USER_HEADER_PREFIXES {
         // The frontend has already removed the spellings of `X-Forwarded-*` that use underscores.
         let is_proxy_prefix = PROXY_HEADER_PREFIXES.iter().any(|own| prefix.starts_with(own));
         for spelling in
@@ -103,7 +103,7 @@ pub fn remove_login_headers(out: &mut String) {
 /// Writes the backend rules that remove alternative header spellings, such as `X_User` for
 /// `X-User`. The rules cover every request header that the service sets or removes. They come last,
 /// so that custom HAProxy lines can still read those spellings.
-pub fn render_delete_header_name_variants(out: &mut String, http: &Http) {
+pub fn render_header_variant_removal_rules(out: &mut String, http: &Http) {
     let names = http.request_headers.iter().filter_map(|text| Some(split_header(text)?.0.to_owned()));
     let names = names.chain(custom_lines::replaced_or_removed_headers(&http.haproxy));
     let names: BTreeSet<String> = names.map(|name| name.to_ascii_lowercase()).collect();
@@ -114,14 +114,14 @@ pub fn render_delete_header_name_variants(out: &mut String, http: &Http) {
 }
 
 fn render_delete_header(out: &mut String, name: &str, match_method: &str) {
-    let when = if name.contains('_') { IF_HEADER_NAME_HAS_UNDERSCORE } else { "" };
+    let when = if name.contains('_') { HEADER_NAME_HAS_UNDERSCORE_CONDITION } else { "" };
     let _ = writeln!(out, "  http-request del-header {}{match_method}{when}", quote(name));
 }
 
 /// Returns every spelling of `name` with `-` or `_` as separators. The result is empty if `name`
-/// has more than [`MAX_HEADER_NAME_SEPARATORS`] separators.
+/// has more than [`MAX_SEPARATORS_IN_HEADER_NAME`] separators.
 fn header_name_variants(name: &str) -> Vec<String> {
-    if name.matches(['-', '_']).count() > MAX_HEADER_NAME_SEPARATORS {
+    if name.matches(['-', '_']).count() > MAX_SEPARATORS_IN_HEADER_NAME {
         return Vec::new();
     }
     let mut parts = name.split(['-', '_']);

@@ -11,7 +11,7 @@ use crate::proxy::quote::quote;
 /// Rules that remove the backend's own port from a redirect. nginx and Apache include their
 /// listening port when they redirect `/docs` to `http://HOST:8080/docs/`. The rules leave
 /// `http://HOST:8080//x/` unchanged, because a browser would read `//x/` as another host.
-const STRIP_PORT_FROM_REDIRECT_RULES: &str = "  http-response set-var(txn.sent_to) res.fhdr(location),field(3,/),lower if { res.fhdr(location) -m beg http:// https:// }\n  \
+const RULES_REMOVING_PORT_FROM_REDIRECTS: &str = "  http-response set-var(txn.sent_to) res.fhdr(location),field(3,/),lower if { res.fhdr(location) -m beg http:// https:// }\n  \
                                 http-response set-var-fmt(txn.own) %[var(txn.host)]:%[bc_dst_port] if { var(txn.sent_to) -m found }\n  \
                                 http-response set-header Location /%[res.fhdr(location),field(4,/,0)] if { var(txn.sent_to) -m found } \
                                 { var(txn.sent_to),strcmp(txn.own) eq 0 } !{ res.fhdr(location),field(4,/,0) -m beg / '\\' }\n";
@@ -20,7 +20,7 @@ const STRIP_PORT_FROM_REDIRECT_RULES: &str = "  http-response set-var(txn.sent_t
 /// prefix in responses (`script.lua`).
 pub fn render_path_rewrite_rules(out: &mut String, http: &Http) {
     let Some(backend_path) = &http.backend_path else {
-        *out += STRIP_PORT_FROM_REDIRECT_RULES;
+        *out += RULES_REMOVING_PORT_FROM_REDIRECTS;
         return;
     };
     let backend_path = backend_path.trim_end_matches('/');

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use crate::proxy::model::Listener;
 
 /// The HAProxy rules that validate the request target and the host.
-const REQUEST_RULES: &str = include_str!("request.cfg");
+const REQUEST_VALIDATION_RULES: &str = include_str!("request.cfg");
 /// Maximum number of trusted proxies that are followed in `X-Forwarded-For` to find the client's
 /// address.
 const MAX_TRUSTED_PROXIES: u32 = 4;
@@ -15,7 +15,7 @@ const MAX_TRUSTED_PROXIES: u32 = 4;
 /// `src` to the client's address. They also define the ACL `via-trusted-proxy`, which matches
 /// connections from a `forwarded_from` network.
 pub fn render_initial_request_rules(out: &mut String, listener: &Listener) {
-    for rule in REQUEST_RULES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for rule in REQUEST_VALIDATION_RULES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let _ = writeln!(out, "  {rule}");
     }
     *out += "  acl via-trusted-proxy var(txn.trusted) -m found\n";

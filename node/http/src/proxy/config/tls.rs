@@ -13,7 +13,7 @@ use std::os::fd::OwnedFd;
 use komainu_config::pem::{self, CERTIFICATE_LABEL, CRL_LABEL};
 use komainu_proto::domain::TlsProfile;
 
-use crate::proxy::model::{ClientTls, HaproxyConfigModel, Listener, Pool, RouteTarget};
+use crate::proxy::model::{FrontendTlsSettings, HaproxyConfigModel, Listener, Pool, RouteTarget};
 use crate::proxy::process;
 use crate::proxy::quote::quote;
 use crate::proxy::sni::{self, CandidateCertificate};
@@ -74,7 +74,7 @@ impl TlsFiles {
         Ok(files)
     }
 
-    fn build_tls_options(&mut self, tls: &ClientTls) -> io::Result<String> {
+    fn build_tls_options(&mut self, tls: &FrontendTlsSettings) -> io::Result<String> {
         let mut options = match tls.profile {
             Some(TlsProfile::Modern) => " ssl-min-ver TLSv1.3".to_owned(),
             Some(TlsProfile::Old) => format!(" {LEGACY_TLS_PROFILE_OPTIONS}"),
@@ -98,7 +98,7 @@ impl TlsFiles {
 
 /// Returns the `crt-list` options that override the listener's default TLS settings. Without them,
 /// a host name would inherit those settings.
-fn crt_list_tls_overrides(tls: &ClientTls, default_tls: &ClientTls) -> String {
+fn crt_list_tls_overrides(tls: &FrontendTlsSettings, default_tls: &FrontendTlsSettings) -> String {
     let mut options = String::new();
     if tls.profile.is_none() && default_tls.profile.is_some() {
         let _ = write!(options, " ssl-min-ver TLSv1.2 ciphers {CIPHERS}");

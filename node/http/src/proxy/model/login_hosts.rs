@@ -10,7 +10,7 @@ use crate::proxy::sni::covering_wildcard;
 
 /// Returns the names of the services that can receive requests for a protected host. A host is
 /// protected if it has `users` or `auth_url` on any path or port.
-pub fn services_on_auth_hosts(model: &HaproxyConfigModel) -> BTreeSet<String> {
+pub fn services_on_login_protected_hosts(model: &HaproxyConfigModel) -> BTreeSet<String> {
     let pools = model
         .pools
         .iter()

@@ -62,7 +62,7 @@ impl SessionFilter {
 
 impl ReplacedProcess {
     /// Closes the sessions that the pending filters select. After an error, they stay pending.
-    pub(super) fn close_pending_sessions(&mut self) -> io::Result<()> {
+    pub(super) fn close_sessions_marked_for_closing(&mut self) -> io::Result<()> {
         if !self.sessions_to_close.is_empty() {
             close_matching_sessions(&mut self.runtime_api_session, |session| {
                 self.sessions_to_close.iter().any(|filter| filter.matches(session))
@@ -122,7 +122,7 @@ impl ProxyStatistics {
 
     /// In old HAProxy processes, closes the established sessions of each server for which
     /// `is_unusable` returns `true`.
-    pub(in crate::proxy) fn close_unusable_sessions(
+    pub(in crate::proxy) fn close_sessions_on_unusable_servers(
         &self,
         is_unusable: impl Fn(&ServiceAndBackendName) -> bool,
     ) {
@@ -146,7 +146,7 @@ impl ProxyStatistics {
             process.sessions_to_close.push(filter.clone());
             // If the old HAProxy process does not respond, the next poll tries again to close these
             // sessions.
-            let _ = process.close_pending_sessions();
+            let _ = process.close_sessions_marked_for_closing();
         }
     }
 }

@@ -46,7 +46,7 @@ pub(super) enum StickEntryOrigin {
 /// A persistence entry that must be written to the running HAProxy process. HAProxy's copy is
 /// missing or outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PendingWrite {
+pub(super) struct PendingStickTableWrite {
     pub(super) client: Ipv6Addr,
     pub(super) server_id: u32,
     /// Whether HAProxy's stick table may still assign the client to a different server.
@@ -75,7 +75,7 @@ struct StoredStickTable {
     /// Each client's persistence entry, with the sequence number of its latest change.
     entries: HashMap<Ipv6Addr, (StickyClientEntry, u64)>,
     /// The clients whose stick table entries must still be written to the running HAProxy process.
-    /// The value is [`PendingWrite::has_server_changed`].
+    /// The value is [`PendingStickTableWrite::has_server_changed`].
     pending_writes: BTreeMap<Ipv6Addr, bool>,
 }
 
@@ -217,7 +217,7 @@ impl PersistenceStore {
 
     /// Removes and returns up to `limit` persistence entries of `service` that must be written to
     /// HAProxy.
-    pub(super) fn take_pending_writes(&self, service: u32, limit: usize) -> Vec<PendingWrite> {
+    pub(super) fn take_pending_writes(&self, service: u32, limit: usize) -> Vec<PendingStickTableWrite> {
         let mut tables = self.lock();
         let Some(StoredStickTable { entries, pending_writes: pending, .. }) =
             tables.by_service.get_mut(&service)
@@ -225,7 +225,7 @@ impl PersistenceStore {
             return Vec::new();
         };
         let write = |(client, is_moved)| {
-            Some(PendingWrite {
+            Some(PendingStickTableWrite {
                 client,
                 server_id: entries.get(&client)?.0.server_id,
                 has_server_changed: is_moved,
@@ -347,7 +347,7 @@ mod tests {
             );
             assert_eq!(
                 store.take_pending_writes(TEST_SERVICE_ID, 10),
-                [PendingWrite { client, server_id: 2, has_server_changed: true }]
+                [PendingStickTableWrite { client, server_id: 2, has_server_changed: true }]
             );
         }
     }

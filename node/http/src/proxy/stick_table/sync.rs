@@ -18,7 +18,7 @@ use prost::Message;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use super::store::{MAX_ENTRIES_PER_RESPONSE, PendingWrite, StickEntryOrigin, StickyClientEntry};
+use super::store::{MAX_ENTRIES_PER_RESPONSE, PendingStickTableWrite, StickEntryOrigin, StickyClientEntry};
 use super::{PersistenceStore, SourcePersistence, table_name};
 use crate::proxy::model::HaproxyConfigModel;
 use crate::proxy::runtime_api;
@@ -29,7 +29,7 @@ use crate::proxy::statistics::ProxyStatistics;
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);
 /// The supervisor pauses after it has read all stick tables. The pause lasts at least this factor
 /// times the duration of the reads. This bounds the CPU time for large tables.
-const PAUSE_AFTER_TABLE_READ_FACTOR: u32 = 10;
+const PAUSE_TO_READ_TIME_RATIO: u32 = 10;
 /// The time budget for reading stick tables in one tick of the supervisor.
 const TABLE_READ_BUDGET_PER_TICK: Duration = Duration::from_millis(20);
 /// Maximum number of persistence entries that one tick of the supervisor writes to HAProxy.
@@ -137,8 +137,8 @@ impl StickTableSync {
                 self.read_table(socket, &service);
             }
             self.time_spent_reading_tables += started.elapsed();
-            self.next_table_read_at = Instant::now()
-                + SYNC_INTERVAL.max(self.time_spent_reading_tables * PAUSE_AFTER_TABLE_READ_FACTOR);
+            self.next_table_read_at =
+                Instant::now() + SYNC_INTERVAL.max(self.time_spent_reading_tables * PAUSE_TO_READ_TIME_RATIO);
         }
         self.write_pending_entries(socket);
     }
@@ -238,7 +238,7 @@ impl StickTableSync {
                 self.statistics.stick_table_store().take_pending_writes(*id, remaining),
             );
             remaining -= writes.len();
-            for PendingWrite { client, server_id: server, has_server_changed: is_moved } in writes {
+            for PendingStickTableWrite { client, server_id: server, has_server_changed: is_moved } in writes {
                 if is_moved {
                     // Remove the old stick table entry first. HAProxy prefers an entry's server
                     // name to its server ID, and the runtime API cannot change that name.

@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 
 use super::{RunningProxy, SupervisorThread};
 use crate::proxy::config::custom_lines;
-use crate::proxy::files::ProxyFiles;
+use crate::proxy::files::HaproxyAuxiliaryFiles;
 use crate::proxy::launch::{self, ListenSockets, StartingHaproxyProcess};
-use crate::proxy::model::{HaproxyConfigModel, SuspensionReason};
+use crate::proxy::model::{HaproxyConfigModel, ServiceSuspensionReason};
 use crate::proxy::process::HaproxyProcess;
 use crate::proxy::runtime_certificates::ChallengeResponses;
-use crate::proxy::servers::{HaproxyServers, RuntimeServers};
-use crate::proxy::upgrade_detection::HaproxyBinarySnapshot;
+use crate::proxy::servers::{HaproxyServers, ServersLoadedInHaproxy};
+use crate::proxy::upgrade_detection::HaproxyBinaryFileVersions;
 use crate::proxy::{check, hash_cost};
 
 /// The longest estimated password hashing time that allows a blocking start. Up to this limit, the
@@ -31,7 +31,7 @@ use crate::proxy::{check, hash_cost};
 const MAX_BLOCKING_PASSWORD_HASH_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum StartMode {
+enum HaproxyStartMode {
     /// The supervisor thread waits until the new process is ready.
     Blocking,
     /// The supervisor waits for the new HAProxy process, which starts with its basic authentication
@@ -46,9 +46,9 @@ enum StartMode {
 /// started with.
 pub(super) struct StartingProxy {
     process: StartingHaproxyProcess,
-    start_mode: StartMode,
+    start_mode: HaproxyStartMode,
     runtime_api_socket: PathBuf,
-    files: ProxyFiles,
+    files: HaproxyAuxiliaryFiles,
     config_model: Arc<HaproxyConfigModel>,
     servers: Arc<HaproxyServers>,
     bind_addresses: Vec<SocketAddr>,
@@ -83,8 +83,10 @@ impl SupervisorThread {
             };
         loop {
             let result = match starting.start_mode {
-                StartMode::Background => starting.process.poll(),
-                StartMode::Blocking | StartMode::AuthServicesSuspended => Some(starting.process.wait()),
+                HaproxyStartMode::Background => starting.process.poll(),
+                HaproxyStartMode::Blocking | HaproxyStartMode::AuthServicesSuspended => {
+                    Some(starting.process.wait())
+                }
             };
             match result {
                 None => {
@@ -118,14 +120,14 @@ impl SupervisorThread {
         let desired = self.desired_state.as_ref().ok_or("the proxy has no configuration")?;
         let hash_time = hash_cost::total_hash_time(model);
         let mode = match &self.running_proxy {
-            _ if hash_time <= MAX_BLOCKING_PASSWORD_HASH_TIME => StartMode::Blocking,
-            None => StartMode::AuthServicesSuspended,
+            _ if hash_time <= MAX_BLOCKING_PASSWORD_HASH_TIME => HaproxyStartMode::Blocking,
+            None => HaproxyStartMode::AuthServicesSuspended,
             Some(_) => {
                 let seconds = hash_time.as_secs();
                 tracing::info!(
                     "starting a new proxy, which needs about {seconds} s to compute the password hashes"
                 );
-                StartMode::Background
+                HaproxyStartMode::Background
             }
         };
         let mut effective = HaproxyConfigModel::clone(model);
@@ -138,14 +140,15 @@ impl SupervisorThread {
                     self.stick_tables.render_client_to_server_map(&pool.name, &desired.servers);
             }
             if invalid_services.contains(&pool.name) {
-                pool.suspend(SuspensionReason::InvalidCustomLine);
-            } else if mode == StartMode::AuthServicesSuspended && !pool.proxy_settings.users.is_empty() {
-                pool.suspend(SuspensionReason::LoadingPasswordHashes);
+                pool.suspend(ServiceSuspensionReason::InvalidCustomLine);
+            } else if mode == HaproxyStartMode::AuthServicesSuspended && !pool.proxy_settings.users.is_empty()
+            {
+                pool.suspend(ServiceSuspensionReason::LoadingPasswordHashes);
             }
         }
         let certificates = if model.terminates_tls() { desired.certificates.as_slice() } else { &[] };
         self.rejected_certificates.retain(|(known, _)| certificates.contains(known));
-        let files = ProxyFiles::new(
+        let files = HaproxyAuxiliaryFiles::new(
             &effective,
             certificates,
             self.cluster_secret.as_ref(),
@@ -185,7 +188,7 @@ impl SupervisorThread {
         *self.unserved_certificates.lock().unwrap_or_else(PoisonError::into_inner) =
             files.unserved_certificates();
         let pools = files.config_paths(None, std::iter::empty()).pool_paths;
-        let is_interim = mode == StartMode::AuthServicesSuspended;
+        let is_interim = mode == HaproxyStartMode::AuthServicesSuspended;
         if let Some(running) = &self.running_proxy {
             // Save the persistence entries now, because HAProxy empties its stick tables when it
             // stops.
@@ -198,11 +201,11 @@ impl SupervisorThread {
             runtime_api_socket: control,
             bind_addresses: binds,
             certificates: files.runtime_certificates(&answers),
-            servers: RuntimeServers::new(&model, &pools, &servers),
+            servers: ServersLoadedInHaproxy::new(&model, &pools, &servers),
             config_model: Some(model).filter(|_| !is_interim),
             has_suspended_auth_services: is_interim,
             last_ping_at: Instant::now(),
-            binary_snapshot: HaproxyBinarySnapshot::snapshot(),
+            binary_versions_at_start: HaproxyBinaryFileVersions::snapshot(),
         }));
         self.next_retry_at = None;
         self.haproxy_down_since = None;
@@ -211,7 +214,7 @@ impl SupervisorThread {
 
     /// Finds the certificates that HAProxy rejects, and omits them from future HAProxy processes.
     /// Returns whether it found any.
-    fn exclude_rejected_certificates(&mut self, files: &ProxyFiles) -> bool {
+    fn exclude_rejected_certificates(&mut self, files: &HaproxyAuxiliaryFiles) -> bool {
         let found = check::rejected_certificates(files).unwrap_or_default();
         for (certificate, reason) in &found {
             let name = &certificate.name;

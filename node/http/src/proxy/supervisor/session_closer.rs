@@ -23,7 +23,7 @@ const STALE_SESSION_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct SessionCloser {
     /// The time at which each backend's sessions will be closed. The entry is removed if the
     /// backend becomes usable again.
-    scheduled_closes: BTreeMap<ServiceAndBackendName, Instant>,
+    session_close_time_by_backend: BTreeMap<ServiceAndBackendName, Instant>,
     /// The backends whose established sessions must be closed immediately.
     backends_to_disconnect_now: Vec<ServiceAndBackendName>,
     /// Services whose active backend has changed.
@@ -39,7 +39,7 @@ impl SessionCloser {
         before: impl Iterator<Item = &'a ServiceState>,
         state: &State,
     ) {
-        self.scheduled_closes.retain(|server, _| {
+        self.session_close_time_by_backend.retain(|server, _| {
             !find_backend(state, server).is_some_and(|(s, b)| backend_may_keep_sessions(s, b))
         });
         let now = Instant::now();
@@ -67,9 +67,9 @@ impl SessionCloser {
                 if is_dead && !is_active_backup {
                     self.backends_to_disconnect_now
                         .extend(closes_sessions_immediately(service).then(|| server.clone()));
-                    self.scheduled_closes.insert(server, now + CONNECT_TIMEOUT);
+                    self.session_close_time_by_backend.insert(server, now + CONNECT_TIMEOUT);
                 } else {
-                    self.scheduled_closes.insert(server, now);
+                    self.session_close_time_by_backend.insert(server, now);
                 }
             }
         }
@@ -82,8 +82,11 @@ impl SessionCloser {
             processes
                 .close_stale_queued_sessions(&Vec::from_iter(std::mem::take(&mut self.failed_over_services)));
         }
-        let due: Vec<_> =
-            self.scheduled_closes.extract_if(.., |_, at| *at <= now).map(|(server, _)| server).collect();
+        let due: Vec<_> = self
+            .session_close_time_by_backend
+            .extract_if(.., |_, at| *at <= now)
+            .map(|(server, _)| server)
+            .collect();
         if !due.is_empty() {
             processes.close_sessions(&due);
         }
@@ -107,7 +110,7 @@ fn close_sessions_to_unusable_backends(processes: &ProxyStatistics, state: &Stat
     let is_swept =
         |s: &ServiceState| closes_sessions_immediately(s) && s.config.dead_backend != DeadBackend::Keep;
     if state.services.iter().any(|s| is_swept(s)) {
-        processes.close_unusable_sessions(|server| {
+        processes.close_sessions_on_unusable_servers(|server| {
             let service = state.service_named(&server.0).filter(|s| is_swept(s));
             service
                 .is_some_and(|s| !s.backend_named(&server.1).is_some_and(|b| backend_may_keep_sessions(s, b)))

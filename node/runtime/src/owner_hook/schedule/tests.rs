@@ -44,7 +44,7 @@ fn hook_is_retried_with_backoff_and_rechecked_after_success() {
     schedule.set_owned_groups(vec![sample_owned_group(1)], start);
     let failed = Err("HTTP 429".to_owned());
     assert_eq!(simulate_hook_runs(&mut schedule, start, 8, &failed), [0, 1, 3, 7, 15, 31, 61, 91]);
-    let progress = schedule.address_move_progress().next().unwrap();
+    let progress = schedule.vip_move_progress_of_groups().next().unwrap();
     assert_eq!(
         (progress.is_confirmed, progress.consecutive_hook_failures, progress.last_error.as_str()),
         (false, 8, "HTTP 429")
@@ -53,7 +53,9 @@ fn hook_is_retried_with_backoff_and_rechecked_after_success() {
     // If the hook fails after an earlier success, the address move stays confirmed, and the hook is
     // retried quickly.
     assert_eq!(simulate_hook_runs(&mut schedule, start, 3, &failed), [246, 247, 249]);
-    assert!(schedule.address_move_progress().all(|p| p.is_confirmed && p.consecutive_hook_failures == 3));
+    assert!(
+        schedule.vip_move_progress_of_groups().all(|p| p.is_confirmed && p.consecutive_hook_failures == 3)
+    );
 }
 
 #[test]
@@ -73,7 +75,7 @@ fn lost_lease_or_changed_group_resets_the_schedule() {
         assert!(!schedule.is_hook_run_still_valid(&first));
         schedule.record_result(&first, Ok(()), now);
         assert!(
-            schedule.address_move_progress().all(|p| !p.is_confirmed),
+            schedule.vip_move_progress_of_groups().all(|p| !p.is_confirmed),
             "an obsolete run must not confirm the move"
         );
     }
@@ -190,7 +192,7 @@ proptest! {
             let holder = step(&mut schedules, now, owner, epoch, false, &mut certain);
             prop_assert_eq!(holder, owner, "{:?} after the last change", now - settled);
         }
-        prop_assert!(schedules[owner].address_move_progress().all(|p| p.is_confirmed && p.consecutive_hook_failures == 0));
-        prop_assert_eq!(schedules[1 - owner].address_move_progress().count(), 0);
+        prop_assert!(schedules[owner].vip_move_progress_of_groups().all(|p| p.is_confirmed && p.consecutive_hook_failures == 0));
+        prop_assert_eq!(schedules[1 - owner].vip_move_progress_of_groups().count(), 0);
     }
 }

@@ -89,7 +89,7 @@ mod tests {
     }
 
     /// Looks up an address in the summary in the same way as the eBPF program.
-    fn lookup_in_summary(paths: &[RouteSummary; 2], to: &str) -> u64 {
+    fn lookup_in_route_summary(paths: &[RouteSummary; 2], to: &str) -> u64 {
         let to: IpAddr = to.parse().unwrap();
         let (at, _) = address_bits_for_prefix_match(to);
         let paths = &paths[usize::from(to.is_ipv6())];
@@ -124,7 +124,7 @@ mod tests {
             ("2001:db8:2::8", 0),
             ("2001:db8:2:2::7", resolved_hop(4).word()),
         ] {
-            assert_eq!(lookup_in_summary(&paths, to), expected, "{to}");
+            assert_eq!(lookup_in_route_summary(&paths, to), expected, "{to}");
         }
     }
 
@@ -137,9 +137,9 @@ mod tests {
         }
         for routes in [routes.clone(), routes.into_iter().rev().collect()] {
             let paths = summarize_routes(routes.iter().map(|(key, hop)| (key, hop)));
-            assert_eq!(lookup_in_summary(&paths, "192.0.2.1"), resolved_hop(99).word());
+            assert_eq!(lookup_in_route_summary(&paths, "192.0.2.1"), resolved_hop(99).word());
             for inside in ["10.0.0.1", "10.6.0.1", "10.6.0.2"] {
-                assert_eq!(lookup_in_summary(&paths, inside), 0, "{inside}");
+                assert_eq!(lookup_in_route_summary(&paths, inside), 0, "{inside}");
             }
         }
     }

@@ -7,7 +7,7 @@ use crate::time::BootTime;
 
 /// A flow cache entry is valid for the service's idle timeout divided by this value. An idle flow
 /// can expire late by up to that time.
-const CACHE_LIFETIME_IDLE_TIMEOUT_DIVISOR: u32 = 32;
+const CACHE_LIFETIMES_PER_IDLE_TIMEOUT: u32 = 32;
 
 /// Base-2 logarithms of the shortest and longest lifetime of a flow cache entry in nanoseconds: 134
 /// ms and 17 s.
@@ -16,7 +16,7 @@ const ENTRY_LIFETIME_LOG2_NS_RANGE: std::ops::RangeInclusive<u32> = 27..=34;
 /// Returns the base-2 logarithm of a cache entry's lifetime in nanoseconds, for a service with this
 /// idle timeout.
 pub(crate) fn cache_lifetime_log2(idle: Duration) -> u32 {
-    let most = (idle / CACHE_LIFETIME_IDLE_TIMEOUT_DIVISOR).as_nanos().max(1);
+    let most = (idle / CACHE_LIFETIMES_PER_IDLE_TIMEOUT).as_nanos().max(1);
     most.ilog2().clamp(*ENTRY_LIFETIME_LOG2_NS_RANGE.start(), *ENTRY_LIFETIME_LOG2_NS_RANGE.end())
 }
 

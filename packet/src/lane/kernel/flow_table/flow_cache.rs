@@ -36,7 +36,7 @@ struct CountingFilter {
 }
 
 #[derive(Debug)]
-struct TrackedService {
+struct ServiceFlowLookupState {
     /// Whether all of the service's tracked flows were written to the kernel's flow table.
     all_flows_in_ebpf_table: bool,
     /// A counting filter that lets the eBPF program skip the lookup for flows that are not tracked.
@@ -48,7 +48,7 @@ struct TrackedService {
 #[derive(Debug)]
 pub struct EbpfFlowTableWriter {
     maps: Arc<BpfMaps>,
-    services: HashMap<u32, TrackedService>,
+    services: HashMap<u32, ServiceFlowLookupState>,
     unused_flow_filter_ids: Vec<u32>,
 }
 
@@ -225,7 +225,11 @@ impl FlowCache for EbpfFlowTableWriter {
         let before = if consult {
             self.services.insert(
                 service,
-                TrackedService { all_flows_in_ebpf_table: true, flow_hash_filter: None, flow_count: 0 },
+                ServiceFlowLookupState {
+                    all_flows_in_ebpf_table: true,
+                    flow_hash_filter: None,
+                    flow_count: 0,
+                },
             )
         } else {
             self.services.remove(&service)

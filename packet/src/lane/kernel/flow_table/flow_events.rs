@@ -30,7 +30,7 @@ const FLOW_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The time without flow events after which the engine thread stops polling and sleeps.
 const IDLE_TIME_BEFORE_THREAD_SLEEP: Duration = Duration::from_millis(5);
 /// Length of the interval over which each CPU's recent flows are counted.
-const RECENT_FLOWS_WINDOW: Duration = Duration::from_millis(100);
+const NEW_FLOW_COUNTING_WINDOW: Duration = Duration::from_millis(100);
 /// The maximum number of flow events that one call processes, about the capacity of the ring
 /// buffer. The limit keeps a flood from starving frame processing.
 const MAX_FLOW_EVENTS_PER_BATCH: usize = 1 << 16;
@@ -137,7 +137,7 @@ impl FlowEventConsumer {
     /// are no events.
     pub fn renew_cpu_flow_quotas(&mut self, engine: &mut Engine, now: BootTime) {
         let room = engine.remaining_new_flow_quota(now);
-        if now.since(self.window_started_at) >= RECENT_FLOWS_WINDOW {
+        if now.since(self.window_started_at) >= NEW_FLOW_COUNTING_WINDOW {
             self.window_started_at = now;
             for (recent_flows, (acknowledged, before)) in self
                 .recent_flows_per_cpu

@@ -8,7 +8,7 @@
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::table::{CpuFlowReservationAccounting, FlowTable};
+use super::table::{FlowTable, PerCpuFlowReservationCounts};
 use crate::lane::kernel::abi::{Grant, MAX_RESERVED_CELLS_PER_CPU, Tally};
 
 impl FlowTable {
@@ -48,7 +48,7 @@ impl FlowTable {
 
     /// Finds the flow records of failed eBPF insertions on `cpu`, and queues them for freeing.
     /// Returns the number of records that this CPU had allocated at the start of the call.
-    fn reclaim_abandoned_flow_entries(&self, cpu: u32, seen: &CpuFlowReservationAccounting) -> u64 {
+    fn reclaim_abandoned_flow_entries(&self, cpu: u32, seen: &PerCpuFlowReservationCounts) -> u64 {
         // Read the count of allocated records before the count of failed insertions. The eBPF
         // program increments the two counters in the opposite order. The second count therefore
         // includes every failure among the allocated records.
@@ -58,7 +58,7 @@ impl FlowTable {
         if abandoned_cells != seen.abandoned_flow_entries.load(Ordering::Relaxed) {
             let mut inner = self.lock_state();
             for n in examined..taken {
-                let (Some(word), shift) = self.locate_reservation_ring_element(cpu, n) else { continue };
+                let (Some(word), shift) = self.locate_flow_reservation_in_ring(cpu, n) else { continue };
                 let cell = (word.load(Ordering::Relaxed) >> shift) as u32;
                 if inner.reclaim_record_of_failed_insert(cell) {
                     seen.abandoned_flow_entries.fetch_add(1, Ordering::Relaxed);
@@ -96,7 +96,7 @@ impl FlowTable {
                 && inner.allocated_flow_record_count() < limit
                 && let Some(cell) = inner.allocate_flow_record()
             {
-                if let (Some(word), shift) = self.locate_reservation_ring_element(cpu, at) {
+                if let (Some(word), shift) = self.locate_flow_reservation_in_ring(cpu, at) {
                     let others = word.load(Ordering::Relaxed) & !(u64::from(u32::MAX) << shift);
                     word.store(others | u64::from(cell) << shift, Ordering::Relaxed);
                 }
@@ -116,14 +116,14 @@ impl FlowTable {
                 self.flow_entries_used_by_cpu(cpu),
                 self.reserved_flow_counter_for_cpu(cpu).map_or(0, |given| given.load(Ordering::Acquire)),
             );
-            let (word, shift) = self.locate_reservation_ring_element(cpu, taken);
+            let (word, shift) = self.locate_flow_reservation_in_ring(cpu, taken);
             taken < given && word.is_some_and(|word| (word.load(Ordering::Relaxed) >> shift) as u32 == number)
         })
     }
 
     /// Locates the n-th element in a CPU's ring of reserved flow records. Returns the 64-bit word
     /// that contains the element, and its bit offset in that word.
-    pub(crate) fn locate_reservation_ring_element(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
+    pub(crate) fn locate_flow_reservation_in_ring(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
         let place = offset_of!(Grant, cells) + 4 * (n % MAX_RESERVED_CELLS_PER_CPU as u64) as usize;
         (self.cpu_entry_reservations.word_at(cpu, place), place % 8 * 8)
     }
@@ -150,7 +150,7 @@ mod tests {
             (table.flow_count(&table.lock_state()), table.count_unused_reserved_flow_records());
         let cell = |n| {
             table
-                .locate_reservation_ring_element(0, n)
+                .locate_flow_reservation_in_ring(0, n)
                 .0
                 .map_or(0, |word| word.load(Ordering::SeqCst) >> (32 * (n % 2)))
         };

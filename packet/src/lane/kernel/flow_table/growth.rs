@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::background::{join_background_thread, spawn_background_thread};
-use super::growth_stage::{FlowTableResizeMemory, GrowthStage, GrowthStatus};
+use super::growth_stage::{FlowTableGrowthStage, FlowTableGrowthStatus, MemoryForLargerFlowTable};
 use super::index::FlowIndex;
 use super::table::{FlowTable, FlowTableState, table_full_error};
 use crate::lane::kernel::abi::MAX_RESERVED_CELLS_PER_CPU;
@@ -33,7 +33,7 @@ use crate::time::BootTime;
 const GROWTH_FACTOR: u32 = 2;
 /// The number of hash table buckets that one step of a flow table resize copies. A step takes tens
 /// of microseconds, during which user space forwards no frames.
-const INDEX_LINES_COPIED_PER_STEP: u32 = 512;
+const BUCKETS_COPIED_PER_GROWTH_STEP: u32 = 512;
 /// The number of free flow records that the table should always have. The eBPF program can create
 /// this many flows on one CPU before user space reserves more records for it.
 const MIN_FREE_CAPACITY: u32 = MAX_RESERVED_CELLS_PER_CPU as u32;
@@ -44,15 +44,15 @@ const GROWTH_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl FlowTable {
     /// Performs the next growth step, which takes tens of microseconds, or starts growing if the
     /// table is nearly full. It also completes the cleanup after [`FlowTable::grow_blocking`].
-    pub(crate) fn grow(&self) -> GrowthStatus {
+    pub(crate) fn grow(&self) -> FlowTableGrowthStatus {
         let mut inner = self.lock_state();
         let grown = match self.run_growth_step(&mut inner, false) {
-            Ok(GrowthStatus::Idle) if self.is_nearly_full(&inner) => {
-                self.begin_growth(&mut inner).map(|()| GrowthStatus::WaitingForKernel)
+            Ok(FlowTableGrowthStatus::Idle) if self.is_nearly_full(&inner) => {
+                self.begin_growth(&mut inner).map(|()| FlowTableGrowthStatus::WaitingForKernel)
             }
             grown => grown,
         };
-        inner.back_off_on_error(grown).unwrap_or(GrowthStatus::Idle)
+        inner.back_off_on_error(grown).unwrap_or(FlowTableGrowthStatus::Idle)
     }
 
     /// Returns whether the table should grow because the eBPF program may soon run out of space for
@@ -70,7 +70,7 @@ impl FlowTable {
 
     /// Starts growing, unless the table is already growing or has reached its maximum capacity.
     pub(crate) fn begin_growth(&self, inner: &mut FlowTableState) -> io::Result<()> {
-        if inner.capacity >= self.max_capacity || !matches!(inner.growth_stage, GrowthStage::Idle) {
+        if inner.capacity >= self.max_capacity || !matches!(inner.growth_stage, FlowTableGrowthStage::Idle) {
             return Ok(());
         }
         if let Some(spare) = inner.preallocated_index.take() {
@@ -79,8 +79,8 @@ impl FlowTable {
         let capacity = inner.capacity.saturating_mul(GROWTH_FACTOR).min(self.max_capacity);
         let (present, entry) = (inner.flow_pool_blocks.len() as u32, inner.active_index_map_key ^ 1);
         let outer = Arc::clone(&self.bpf_maps_of_maps);
-        inner.growth_stage = GrowthStage::Allocating(spawn_background_thread(move || {
-            FlowTableResizeMemory::new(&outer, entry, present, capacity)
+        inner.growth_stage = FlowTableGrowthStage::Allocating(spawn_background_thread(move || {
+            MemoryForLargerFlowTable::new(&outer, entry, present, capacity)
         })?);
         Ok(())
     }
@@ -88,9 +88,9 @@ impl FlowTable {
     fn install_larger_index(
         &self,
         inner: &mut FlowTableState,
-        larger: FlowTableResizeMemory,
+        larger: MemoryForLargerFlowTable,
     ) -> io::Result<()> {
-        let FlowTableResizeMemory { flow_index: index, flow_pool_blocks: blocks, capacity } = larger;
+        let MemoryForLargerFlowTable { flow_index: index, flow_pool_blocks: blocks, capacity } = larger;
         inner.flow_pool_blocks.extend(blocks);
         self.publish_larger_index(inner, index, capacity, false)
     }
@@ -111,24 +111,30 @@ impl FlowTable {
 
     /// Performs the next growth step. A failure aborts the growth without losing flows. If `wait`
     /// is set, the call blocks until a pending background operation has finished.
-    pub(crate) fn run_growth_step(&self, inner: &mut FlowTableState, wait: bool) -> io::Result<GrowthStatus> {
+    pub(crate) fn run_growth_step(
+        &self,
+        inner: &mut FlowTableState,
+        wait: bool,
+    ) -> io::Result<FlowTableGrowthStatus> {
         let waits = match &inner.growth_stage {
-            GrowthStage::Idle => return Ok(GrowthStatus::Idle),
-            GrowthStage::Allocating(thread) => !thread.is_finished(),
-            GrowthStage::PublishingNewIndex { grace_period_thread: thread, .. }
-            | GrowthStage::RetiringOldIndex { grace_period_thread: thread, .. } => !thread.is_finished(),
-            GrowthStage::Copying { .. } => false,
+            FlowTableGrowthStage::Idle => return Ok(FlowTableGrowthStatus::Idle),
+            FlowTableGrowthStage::Allocating(thread) => !thread.is_finished(),
+            FlowTableGrowthStage::PublishingNewIndex { grace_period_thread: thread, .. }
+            | FlowTableGrowthStage::RetiringOldIndex { grace_period_thread: thread, .. } => {
+                !thread.is_finished()
+            }
+            FlowTableGrowthStage::Copying { .. } => false,
         };
         if waits && !wait {
-            return Ok(GrowthStatus::WaitingForKernel);
+            return Ok(FlowTableGrowthStatus::WaitingForKernel);
         }
-        match std::mem::replace(&mut inner.growth_stage, GrowthStage::Idle) {
-            GrowthStage::Idle => {}
-            GrowthStage::Allocating(thread) => {
+        match std::mem::replace(&mut inner.growth_stage, FlowTableGrowthStage::Idle) {
+            FlowTableGrowthStage::Idle => {}
+            FlowTableGrowthStage::Allocating(thread) => {
                 let larger = join_background_thread(thread)?;
                 self.install_larger_index(inner, larger)?;
             }
-            GrowthStage::PublishingNewIndex {
+            FlowTableGrowthStage::PublishingNewIndex {
                 new_index: next,
                 capacity,
                 inserts_into_new_index,
@@ -140,7 +146,7 @@ impl FlowTable {
                         tracing::warn!(%error, "failed to wait for an RCU grace period while growing the flow table");
                     }
                     inner.growth_stage =
-                        GrowthStage::Copying { new_index: next, capacity, copied_buckets: 0 };
+                        FlowTableGrowthStage::Copying { new_index: next, capacity, copied_buckets: 0 };
                 } else {
                     let published =
                         waited.and_then(|()| self.publish_larger_index(inner, next, capacity, true));
@@ -151,8 +157,8 @@ impl FlowTable {
                     published?;
                 }
             }
-            GrowthStage::Copying { new_index: next, capacity, copied_buckets: at } => {
-                let end = at.saturating_add(INDEX_LINES_COPIED_PER_STEP).min(inner.index.buckets.len());
+            FlowTableGrowthStage::Copying { new_index: next, capacity, copied_buckets: at } => {
+                let end = at.saturating_add(BUCKETS_COPIED_PER_GROWTH_STEP).min(inner.index.buckets.len());
                 let slots = (at..end)
                     .flat_map(|line| inner.index.bucket_slots(line))
                     .filter(|slot| *slot as u32 != 0);
@@ -166,22 +172,22 @@ impl FlowTable {
                 }
                 if end < inner.index.buckets.len() {
                     inner.growth_stage =
-                        GrowthStage::Copying { new_index: next, capacity, copied_buckets: end };
-                    return Ok(GrowthStatus::Copying);
+                        FlowTableGrowthStage::Copying { new_index: next, capacity, copied_buckets: end };
+                    return Ok(FlowTableGrowthStatus::Copying);
                 }
                 self.activate_index(inner, next, capacity);
             }
-            GrowthStage::RetiringOldIndex { grace_period_thread: left, .. } => {
+            FlowTableGrowthStage::RetiringOldIndex { grace_period_thread: left, .. } => {
                 if let Err(e) = join_background_thread(left) {
                     tracing::debug!(error = %e, "failed to free the old index of the flow table; its memory \
                          stays allocated until the flow table grows again");
                 }
             }
         }
-        Ok(if matches!(inner.growth_stage, GrowthStage::Idle) {
-            GrowthStatus::Idle
+        Ok(if matches!(inner.growth_stage, FlowTableGrowthStage::Idle) {
+            FlowTableGrowthStatus::Idle
         } else {
-            GrowthStatus::Copying
+            FlowTableGrowthStatus::Copying
         })
     }
 
@@ -203,7 +209,7 @@ impl FlowTable {
             Ok(()) => insert_inner_map(&outer.flow_indexes_map_fd, entry, &map),
             Err(_) => Ok(()),
         })?;
-        inner.growth_stage = GrowthStage::PublishingNewIndex {
+        inner.growth_stage = FlowTableGrowthStage::PublishingNewIndex {
             new_index: next,
             capacity,
             inserts_into_new_index,
@@ -236,7 +242,9 @@ impl FlowTable {
             })
         });
         match left {
-            Ok(left) => inner.growth_stage = GrowthStage::RetiringOldIndex { grace_period_thread: left },
+            Ok(left) => {
+                inner.growth_stage = FlowTableGrowthStage::RetiringOldIndex { grace_period_thread: left }
+            }
             Err(error) => {
                 tracing::debug!(%error, "failed to free the old index of the flow table; its memory stays \
                      allocated until the flow table grows again");
@@ -248,7 +256,10 @@ impl FlowTable {
 impl FlowTableState {
     /// Logs a failed attempt to grow the flow table and delays the next attempt. The result `grown`
     /// is returned unchanged.
-    fn back_off_on_error(&mut self, grown: io::Result<GrowthStatus>) -> io::Result<GrowthStatus> {
+    fn back_off_on_error(
+        &mut self,
+        grown: io::Result<FlowTableGrowthStatus>,
+    ) -> io::Result<FlowTableGrowthStatus> {
         if let Err(error) = &grown {
             tracing::warn!(%error, "failed to grow the flow table; additional connections take the slow path \
                  through user space; check whether the machine is low on memory");

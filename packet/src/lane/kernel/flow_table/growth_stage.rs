@@ -9,7 +9,7 @@ use crate::lane::kernel::sys::insert_inner_map;
 
 /// The progress of the flow table's growth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GrowthStatus {
+pub enum FlowTableGrowthStatus {
     /// The flow table is not growing.
     Idle,
     /// The flow table is growing, and is waiting for a system call to finish.
@@ -19,9 +19,9 @@ pub enum GrowthStatus {
 }
 
 #[derive(Debug)]
-pub(crate) enum GrowthStage {
+pub(crate) enum FlowTableGrowthStage {
     Idle,
-    Allocating(JoinHandle<io::Result<FlowTableResizeMemory>>),
+    Allocating(JoinHandle<io::Result<MemoryForLargerFlowTable>>),
     /// Waiting until every running instance of the eBPF program searches the new, larger hash
     /// table. If `inserts_into_new_index` is set, they must also insert new flows there.
     PublishingNewIndex {
@@ -46,13 +46,13 @@ pub(crate) enum GrowthStage {
 
 /// The memory for a larger flow table: a new hash table, and additional blocks of flow records.
 #[derive(Debug)]
-pub(crate) struct FlowTableResizeMemory {
+pub(crate) struct MemoryForLargerFlowTable {
     pub(crate) flow_index: FlowIndex,
     pub(crate) flow_pool_blocks: Vec<FlowPoolBlock>,
     pub(crate) capacity: u32,
 }
 
-impl FlowTableResizeMemory {
+impl MemoryForLargerFlowTable {
     /// Allocates the memory to grow the flow table to `capacity` flows. The new hash table is
     /// stored at key `entry` of the BPF map `names`. `present` is the number of blocks of flow
     /// records that already exist.
@@ -61,7 +61,7 @@ impl FlowTableResizeMemory {
         entry: u32,
         present: u32,
         capacity: u32,
-    ) -> io::Result<FlowTableResizeMemory> {
+    ) -> io::Result<MemoryForLargerFlowTable> {
         let index = FlowIndex::new(capacity)?;
         let blocks = FlowPoolBlock::add_to_pool(
             outer,
@@ -69,6 +69,6 @@ impl FlowTableResizeMemory {
             pool_blocks_for_flow_count(capacity).saturating_sub(present),
         )?;
         insert_inner_map(&outer.flow_indexes_map_fd, entry, &index.map_fd)?;
-        Ok(FlowTableResizeMemory { flow_index: index, flow_pool_blocks: blocks, capacity })
+        Ok(MemoryForLargerFlowTable { flow_index: index, flow_pool_blocks: blocks, capacity })
     }
 }

@@ -16,4 +16,4 @@ pub(crate) mod table;
 
 pub use self::flow_cache::EbpfFlowTableWriter;
 pub use self::flow_events::FlowEventConsumer;
-pub use self::growth_stage::GrowthStatus;
+pub use self::growth_stage::FlowTableGrowthStatus;

@@ -34,7 +34,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::cache_size::FlowCacheSize;
 use super::deferred_free::DeferredFreeList;
-use super::growth_stage::{FlowTableResizeMemory, GrowthStage};
+use super::growth_stage::{FlowTableGrowthStage, MemoryForLargerFlowTable};
 use super::index::{FlowIndex, encode_hash_and_flow_entry};
 use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps, pool_blocks_for_flow_count};
 use crate::flow::BackendKey;
@@ -61,7 +61,7 @@ pub(crate) struct FlowTable {
     pub(crate) cpu_counters: Arc<MappedArray<Tally>>,
     pub(crate) cpu_entry_reservations: MappedArray<Grant>,
     /// For each CPU, how many of its new flows and reserved flow records user space has processed.
-    pub(crate) cpu_reservation_accounting: Vec<CpuFlowReservationAccounting>,
+    pub(crate) cpu_reservation_accounting: Vec<PerCpuFlowReservationCounts>,
     hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
     /// The maximum capacity in flows.
     pub(crate) max_capacity: u32,
@@ -76,11 +76,11 @@ pub(crate) struct FlowTableState {
     pub(crate) active_index_map_key: u32,
     /// The current capacity in flows.
     pub(crate) capacity: u32,
-    pub(crate) growth_stage: GrowthStage,
+    pub(crate) growth_stage: FlowTableGrowthStage,
     /// The earliest time at which growth is retried after a failure.
     pub(crate) retry_growth_at: BootTime,
     /// A larger flow hash table that was allocated in advance for the next resize.
-    pub(crate) preallocated_index: Option<FlowTableResizeMemory>,
+    pub(crate) preallocated_index: Option<MemoryForLargerFlowTable>,
     /// The index of the first flow record that has never been used.
     pub(crate) first_unused_flow_entry: u32,
     pub(crate) free_flow_record_indexes: Vec<u32>,
@@ -103,11 +103,13 @@ impl FlowTableState {
     /// other hash table, which lookups must search too.
     fn primary_and_secondary_hash_tables(&self) -> (&FlowIndex, Option<&FlowIndex>) {
         match &self.growth_stage {
-            GrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index: false, .. } => {
-                (&self.index, Some(next))
-            }
-            GrowthStage::PublishingNewIndex { new_index: next, .. }
-            | GrowthStage::Copying { new_index: next, .. } => (next, Some(&self.index)),
+            FlowTableGrowthStage::PublishingNewIndex {
+                new_index: next,
+                inserts_into_new_index: false,
+                ..
+            } => (&self.index, Some(next)),
+            FlowTableGrowthStage::PublishingNewIndex { new_index: next, .. }
+            | FlowTableGrowthStage::Copying { new_index: next, .. } => (next, Some(&self.index)),
             _ => (&self.index, None),
         }
     }
@@ -238,7 +240,7 @@ impl FlowTable {
         insert_inner_map(&outer.flow_indexes_map_fd, 0, &index.map_fd)?;
         let spare = sizes.preallocated_flows.min(most);
         let spare = (spare > capacity)
-            .then(|| FlowTableResizeMemory::new(&outer, 1, blocks.len() as u32, spare))
+            .then(|| MemoryForLargerFlowTable::new(&outer, 1, blocks.len() as u32, spare))
             .transpose()?;
         // Each table gets its own random hash keys.
         let secrets = std::array::from_fn(|_| RandomState::new().hash_one(BootTime::now().0));
@@ -247,7 +249,7 @@ impl FlowTable {
             .first()
             .ok_or_else(|| io::Error::other("no memory was allocated for the eBPF flow table"))?;
         let deferred = DeferredFreeList::new(Arc::clone(&outer), first.map_fd.try_clone()?);
-        let seen = (0..grants.len()).map(|_| CpuFlowReservationAccounting::default()).collect();
+        let seen = (0..grants.len()).map(|_| PerCpuFlowReservationCounts::default()).collect();
         let table = FlowTable {
             bpf_maps_of_maps: outer,
             inner: Mutex::new(FlowTableState {
@@ -255,7 +257,7 @@ impl FlowTable {
                 index,
                 active_index_map_key: 0,
                 capacity,
-                growth_stage: GrowthStage::Idle,
+                growth_stage: FlowTableGrowthStage::Idle,
                 retry_growth_at: BootTime(0),
                 preallocated_index: spare,
                 first_unused_flow_entry: 0,
@@ -288,10 +290,10 @@ impl FlowTable {
     /// program's configuration.
     pub(crate) fn publish_index_and_cache_size(&self, inner: &FlowTableState) {
         let next = match &inner.growth_stage {
-            GrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index, .. } => {
+            FlowTableGrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index, .. } => {
                 Some((next.hash_shift, *inserts_into_new_index))
             }
-            GrowthStage::Copying { new_index: next, .. } => Some((next.hash_shift, true)),
+            FlowTableGrowthStage::Copying { new_index: next, .. } => Some((next.hash_shift, true)),
             _ => None,
         };
         if let Some(word) = self.config.word_at(0, offset_of!(Config, index)) {
@@ -537,7 +539,7 @@ impl FlowTable {
     /// Removes all flows. The eBPF program must not be creating flows during the call.
     pub(crate) fn clear(&self) -> io::Result<()> {
         let mut inner = self.lock_state();
-        while !matches!(inner.growth_stage, GrowthStage::Idle) {
+        while !matches!(inner.growth_stage, FlowTableGrowthStage::Idle) {
             self.run_growth_step(&mut inner, true)?;
         }
         let cells: HashSet<u32> = inner.used_index_slots().into_iter().map(|slot| slot as u32 - 1).collect();
@@ -589,7 +591,7 @@ pub(crate) fn table_full_error() -> io::Error {
 
 /// Records how many of one CPU's new flows and reserved flow records user space has processed.
 #[derive(Debug, Default)]
-pub(crate) struct CpuFlowReservationAccounting {
+pub(crate) struct PerCpuFlowReservationCounts {
     /// The number of the CPU's new flows that the engine has received.
     pub(crate) acknowledged_flows: AtomicU64,
     /// The number of this CPU's flow records that user space has checked for failed insertions.
@@ -695,7 +697,7 @@ mod tests {
         table.reserve_flow_entries_for_cpu(0, 0, 1);
         // Simulate a half-finished insertion. The eBPF program has inserted the reply tuple but has
         // not reported the flow yet.
-        let number = table.locate_reservation_ring_element(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
+        let number = table.locate_flow_reservation_in_ring(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
         let half = || {
             let inner = table.lock_state();
             inner.write_cell(

@@ -6,4 +6,4 @@ mod snat_sources;
 mod vip_table;
 pub(crate) mod writer;
 
-pub use self::writer::{BackendDestination, InstallReport, PlanSnapshot, PlanWriter};
+pub use self::writer::{BackendDestination, ForwardingPlanInstallResult, PlanSnapshot, PlanWriter};

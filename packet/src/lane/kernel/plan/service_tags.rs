@@ -13,7 +13,7 @@ use crate::time::BootTime;
 /// address, so a service gets a new tag when that address or a similar setting changes. Its old
 /// cache entries then no longer match.
 #[derive(Debug)]
-pub(crate) struct FlowCacheServiceTags {
+pub(crate) struct FlowCacheTagAllocator {
     by_service: HashMap<u32, (FlowCacheTagSettings, u32)>,
     /// The free tags. Each tag is paired with the time by which its last flow cache entry has
     /// expired.
@@ -21,18 +21,18 @@ pub(crate) struct FlowCacheServiceTags {
 }
 
 /// The settings that determine the meaning and the lifetime of a service's flow cache entries.
-type FlowCacheTagSettings = (Mode, SnatAssignment, u32);
+type FlowCacheTagSettings = (Mode, SnatPoolWithBackends, u32);
 
 /// The SNAT addresses of a service, in the order in which the eBPF program indexes them. If
 /// different backends use different SNAT addresses, the list of backends is stored too.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct SnatAssignment {
+struct SnatPoolWithBackends {
     snat_pool: SnatPool,
     backends: Box<[u32]>,
 }
 
-impl SnatAssignment {
-    fn new(snat_pool: &SnatPool, backends: &[u32]) -> SnatAssignment {
+impl SnatPoolWithBackends {
+    fn new(snat_pool: &SnatPool, backends: &[u32]) -> SnatPoolWithBackends {
         // If all backends use the same SNAT addresses, leave out the backend list. Flow cache
         // entries then stay valid when backends are added or removed.
         let one_list = SnatPool {
@@ -40,15 +40,15 @@ impl SnatAssignment {
             list_index_by_backend: Box::default(),
         };
         match snat_pool.address_lists.len() {
-            1 => SnatAssignment { snat_pool: one_list, backends: Box::default() },
-            _ => SnatAssignment { snat_pool: snat_pool.clone(), backends: backends.into() },
+            1 => SnatPoolWithBackends { snat_pool: one_list, backends: Box::default() },
+            _ => SnatPoolWithBackends { snat_pool: snat_pool.clone(), backends: backends.into() },
         }
     }
 }
 
-impl FlowCacheServiceTags {
-    pub(crate) fn new() -> FlowCacheServiceTags {
-        FlowCacheServiceTags {
+impl FlowCacheTagAllocator {
+    pub(crate) fn new() -> FlowCacheTagAllocator {
+        FlowCacheTagAllocator {
             by_service: HashMap::new(),
             free_tags: (1..SERVICE_TAG_COUNT).map(|service_tag| (BootTime(0), service_tag)).collect(),
         }
@@ -72,7 +72,7 @@ impl FlowCacheServiceTags {
         {
             return (0, tick);
         }
-        let settings = (service.mode, SnatAssignment::new(snat_pool, backends), tick);
+        let settings = (service.mode, SnatPoolWithBackends::new(snat_pool, backends), tick);
         (self.tag_for_settings(number, settings, BootTime::now()), tick)
     }
 
@@ -115,10 +115,10 @@ mod tests {
                 address_lists: vec![[IpAddr::from([10, 0, 0, last])].into()],
                 list_index_by_backend: [0].into(),
             };
-            (Mode::Nat, SnatAssignment::new(&snat_pool, &[1]), 30)
+            (Mode::Nat, SnatPoolWithBackends::new(&snat_pool, &[1]), 30)
         };
         let now = BootTime(0);
-        let mut service_tags = FlowCacheServiceTags::new();
+        let mut service_tags = FlowCacheTagAllocator::new();
         let first = service_tags.tag_for_settings(1, settings(1), now);
         assert_eq!(service_tags.tag_for_settings(1, settings(1), now), first);
         let second = service_tags.tag_for_settings(1, settings(2), now);
@@ -134,8 +134,8 @@ mod tests {
     #[test]
     fn tag_is_reused_only_after_its_cache_entries_expire() {
         let none = SnatPool { address_lists: vec![[].into()], list_index_by_backend: [].into() };
-        let settings = || (Mode::Dsr, SnatAssignment::new(&none, &[]), 30);
-        let mut service_tags = FlowCacheServiceTags::new();
+        let settings = || (Mode::Dsr, SnatPoolWithBackends::new(&none, &[]), 30);
+        let mut service_tags = FlowCacheTagAllocator::new();
         let mut given: Vec<u32> = (1..SERVICE_TAG_COUNT)
             .map(|n| service_tags.tag_for_settings(n, settings(), BootTime(0)))
             .collect();

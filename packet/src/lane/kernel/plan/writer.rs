@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::arena::{Arena, ArenaRange};
-use super::service_tags::FlowCacheServiceTags;
+use super::service_tags::FlowCacheTagAllocator;
 use super::snat_sources::SnatPool;
 use super::vip_table::VipTableLayout;
 use crate::engine::snat_sources::{BackendLocation, InterfaceNetworks};
@@ -156,7 +156,7 @@ pub struct BackendDestination {
 
 /// The result of installing a forwarding plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct InstallReport {
+pub struct ForwardingPlanInstallResult {
     /// The number of services that did not fit into the BPF maps. All of their packets take the
     /// slow path.
     pub services_over_capacity: usize,
@@ -174,7 +174,7 @@ pub struct PlanWriter {
     /// The location of the active forwarding plan's VIP table, or `None` before the first plan.
     active_vip_table: Option<ArenaRange>,
     vip_table_arena: Arena<VipCell>,
-    service_tags: FlowCacheServiceTags,
+    service_tags: FlowCacheTagAllocator,
     /// The BPF array indexes that the active services occupy. `backend_state_indexes` holds those
     /// of the backends.
     service_state_indexes: HashSet<u32>,
@@ -190,7 +190,7 @@ struct InstalledTables {
     /// For each backend, its number and whether it accepts new flows.
     backends: Box<[(u32, bool)]>,
     current_maglev_arena_range: ArenaRange,
-    base_maglev_arena_range: Option<ArenaRange>,
+    previous_maglev_arena_range: Option<ArenaRange>,
     /// The service's SNAT addresses. If there are several, `snat_pool_range` is their location in
     /// the BPF maps.
     snat_pool: SnatPool,
@@ -211,7 +211,7 @@ impl InstalledTables {
     }
 
     fn allocated_arena_ranges(&self) -> impl Iterator<Item = ArenaRange> {
-        [Some(self.current_maglev_arena_range), self.base_maglev_arena_range, self.snat_pool_range]
+        [Some(self.current_maglev_arena_range), self.previous_maglev_arena_range, self.snat_pool_range]
             .into_iter()
             .flatten()
     }
@@ -237,7 +237,7 @@ impl PlanWriter {
             maglev_arena: slots,
             active_vip_table: None,
             vip_table_arena: places,
-            service_tags: FlowCacheServiceTags::new(),
+            service_tags: FlowCacheTagAllocator::new(),
             service_state_indexes: HashSet::new(),
             backend_state_indexes: HashSet::new(),
         }
@@ -254,7 +254,7 @@ impl PlanWriter {
         &mut self,
         snapshot: &PlanSnapshot,
         hops: &dyn NextHopLookup,
-    ) -> Result<InstallReport, EbpfError> {
+    ) -> Result<ForwardingPlanInstallResult, EbpfError> {
         let mut filled = HashMap::new();
         let (installed, new_plan) = match self.write_plan(snapshot, hops, &mut filled) {
             Ok(written) => written,
@@ -313,13 +313,15 @@ impl PlanWriter {
         snapshot: &PlanSnapshot,
         hops: &dyn NextHopLookup,
         filled: &mut HashMap<u32, InstalledTables>,
-    ) -> Result<(InstallReport, PlanMapAllocations), EbpfError> {
+    ) -> Result<(ForwardingPlanInstallResult, MapEntriesUsedByPlan), EbpfError> {
         let numbers = snapshot.backends().map(|(number, _)| number);
         self.maps
-            .allocate_flow_estimate(numbers.filter(|number| *number < abi::BACKENDS).max().unwrap_or(0))
+            .allocate_flow_count_estimator(
+                numbers.filter(|number| *number < abi::BACKENDS).max().unwrap_or(0),
+            )
             .map_err(EbpfError::map_access("allocate the flow estimates of the backends"))?;
 
-        let mut installed = InstallReport::default();
+        let mut installed = ForwardingPlanInstallResult::default();
         let (mut services, mut backends) = (HashSet::new(), HashSet::new());
         let mut entries: Vec<(VipKey, VipEntry)> = Vec::new();
 
@@ -401,7 +403,7 @@ impl PlanWriter {
             }
         }
         for owned in &snapshot.owned_addresses {
-            entries.push(vip_entry_for_group_address(&snapshot.forwarding_tables, owned));
+            entries.push(vip_entry_for_owned_address(&snapshot.forwarding_tables, owned));
         }
         let through = |v4| {
             let services = snapshot.forwarding_tables.services();
@@ -413,7 +415,7 @@ impl PlanWriter {
         let plan = self.swap_vip_table(entries)?;
         Ok((
             installed,
-            PlanMapAllocations {
+            MapEntriesUsedByPlan {
                 vip_table: plan,
                 service_state_indexes: services,
                 backend_state_indexes: backends,
@@ -427,7 +429,7 @@ impl PlanWriter {
         service: &Service,
         backends: Box<[(u32, bool)]>,
         sources: SnatPool,
-        installed: &mut InstallReport,
+        installed: &mut ForwardingPlanInstallResult,
     ) -> Result<Option<InstalledTables>, EbpfError> {
         let (current, base) = (service.current_maglev_table(), service.previous_maglev_table());
         let slot = |maglev: &Maglev, i: u32| {
@@ -469,7 +471,7 @@ impl PlanWriter {
             base_maglev_table: base,
             backends,
             current_maglev_arena_range: current_at,
-            base_maglev_arena_range: base_at,
+            previous_maglev_arena_range: base_at,
             snat_pool: sources,
             snat_pool_range: at.next(),
         }))
@@ -521,7 +523,7 @@ impl PlanWriter {
 }
 
 /// The VIP table, services and backends that a forwarding plan refers to.
-struct PlanMapAllocations {
+struct MapEntriesUsedByPlan {
     vip_table: ArenaRange,
     service_state_indexes: HashSet<u32>,
     backend_state_indexes: HashSet<u32>,
@@ -596,7 +598,7 @@ fn vip_entry_for_service(service: &Service, number: u32, tables: Option<&Install
     let sources = tables.map_or(&[][..], |t| &t.snat_pool.address_lists[0]);
     set(abi::ENTRY_CREATES_FLOWS, !sources.is_empty());
     let base = tables.and_then(|t| {
-        Some((t.base_maglev_arena_range?.start, t.base_maglev_table.as_ref()?.maglev().size()))
+        Some((t.previous_maglev_arena_range?.start, t.base_maglev_table.as_ref()?.maglev().size()))
     });
     VipEntry {
         group: service.group_id,
@@ -698,7 +700,7 @@ fn add_backend_reply_vip_entries(
     }
 }
 
-fn vip_entry_for_group_address(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipKey, VipEntry) {
+fn vip_entry_for_owned_address(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipKey, VipEntry) {
     let mut flags = 0;
     if let Some(o) = tables.address_roles(owned.address) {
         flags |= if o.is_vip { abi::ENTRY_IS_VIP } else { 0 };

@@ -10,7 +10,7 @@ use super::hook::Hook;
 use super::link::{AttachPoint, BpfLink};
 use super::pins;
 use crate::netlink::traffic_control::{self, Direction, FilterProgram};
-use crate::netlink::{self, XdpState};
+use crate::netlink::{self, AttachedXdpMode};
 
 /// The [`AttachedProgram::mode`] of an XDP program that runs in generic mode instead of in the
 /// driver.
@@ -178,7 +178,7 @@ fn take_over_pinned_link(
         Hook::Tc => AttachPoint::Tcx,
         // Keep the mode of the existing link. Generic mode means that the driver lacks native XDP.
         // That does not change while the machine is running.
-        Hook::Xdp if xdp_state(ifindex) == XdpState::Native => AttachPoint::XdpNative,
+        Hook::Xdp if xdp_state(ifindex) == AttachedXdpMode::Native => AttachPoint::XdpNative,
         Hook::Xdp => AttachPoint::XdpGeneric,
     };
     if link.attached_ifindex(point).ok()? != Some(ifindex) {
@@ -188,9 +188,9 @@ fn take_over_pinned_link(
     Some((link, point))
 }
 
-fn xdp_state(ifindex: u32) -> XdpState {
+fn xdp_state(ifindex: u32) -> AttachedXdpMode {
     let snapshot = netlink::read_snapshot_once().unwrap_or_default();
-    snapshot.links.iter().find(|l| l.index == ifindex).map_or(XdpState::None, |l| l.xdp_state)
+    snapshot.links.iter().find(|l| l.index == ifindex).map_or(AttachedXdpMode::None, |l| l.xdp_state)
 }
 
 /// Creates a link, preferring native over generic XDP. Returns `None` if the eBPF program has to be

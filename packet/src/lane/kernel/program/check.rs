@@ -17,7 +17,7 @@ use crate::lane::af_packet::sys::driver_name;
 use crate::lane::api::DataPathKind;
 use crate::lane::config::AfPacketConfig;
 use crate::lane::finding::{PreflightFinding, Severity};
-use crate::netlink::{self, Link as NetLink, XdpFeatures, XdpState};
+use crate::netlink::{self, AttachedXdpMode, Link as NetLink, XdpFeatures};
 
 /// Capability numbers from capabilities(7).
 const CAP_SYS_ADMIN: u32 = 21;
@@ -322,7 +322,7 @@ pub(crate) fn run_ebpf_preflight_checks(
             let link = snapshot.as_ref().and_then(|s| s.link(name));
             // An XDP program that an earlier Komainu process attached does not prevent the start,
             // because it is replaced atomically.
-            if link.is_some_and(|l| l.xdp_state != XdpState::None) && !pins::has_pinned_link(&[name]) {
+            if link.is_some_and(|l| l.xdp_state != AttachedXdpMode::None) && !pins::has_pinned_link(&[name]) {
                 let message = format!(
                     "another XDP program is attached: stop the process that attached it, or run \
                      \"ip link set {name} xdp off\""

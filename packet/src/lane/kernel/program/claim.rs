@@ -16,20 +16,20 @@ const SOCKET_NAME_PREFIX: &str = "komainu/";
 
 /// This process's exclusive claim on an interface. Dropping it releases the claim.
 #[derive(Debug)]
-pub struct InterfaceClaim(
+pub struct ExclusiveInterfaceLock(
     #[expect(dead_code, reason = "the socket is kept open only to reserve its abstract address")]
     UnixDatagram,
 );
 
-impl InterfaceClaim {
+impl ExclusiveInterfaceLock {
     /// Claims an interface in the calling thread's network namespace.
     ///
     /// # Errors
     /// [`io::ErrorKind::AddrInUse`] if another running process has claimed the interface, or any
     /// other error of bind(2).
-    pub fn new(interface: &str) -> io::Result<InterfaceClaim> {
+    pub fn new(interface: &str) -> io::Result<ExclusiveInterfaceLock> {
         UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("{SOCKET_NAME_PREFIX}{interface}"))?)
-            .map(InterfaceClaim)
+            .map(ExclusiveInterfaceLock)
     }
 }
 
@@ -60,8 +60,8 @@ mod tests {
         let name = format!("test/{}", std::process::id());
         let is_claimed = || claimed_interfaces().unwrap().contains(&name);
         assert!(!is_claimed());
-        let claim = InterfaceClaim::new(&name).unwrap();
-        assert_eq!(InterfaceClaim::new(&name).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        let claim = ExclusiveInterfaceLock::new(&name).unwrap();
+        assert_eq!(ExclusiveInterfaceLock::new(&name).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         assert!(is_claimed());
         drop(claim);
         assert!(!is_claimed());

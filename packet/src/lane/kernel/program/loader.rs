@@ -10,7 +10,9 @@ use aya::programs::{SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfLoader};
 
 use super::hook::Hook;
-use super::sizes::{MAX_HOST_ADDRESSES, MAX_MAGLEV_BLOCKS, MAX_VIP_BLOCKS, MapCapacities};
+use super::sizes::{
+    MAX_HOST_ADDRESSES, MAX_MAGLEV_TABLE_MEMORY_BLOCKS, MAX_VIP_TABLE_MEMORY_BLOCKS, MapCapacities,
+};
 use crate::lane::kernel::error::{EbpfError, format_error_chain, summarize_verifier_rejection};
 use crate::lane::kernel::flow_table::flow_events::FlowEventConsumer;
 use crate::lane::kernel::flow_table::pool::pool_blocks_for_flow_count;
@@ -50,8 +52,8 @@ impl LoadedEbpfProgram {
         // number.
         let cpus = highest_cpu("possible").map(|n| n + 1).map_err(EbpfError::map_access("count the CPUs"))?;
         let mut ebpf = EbpfLoader::new()
-            .map_max_entries("slots", MAX_MAGLEV_BLOCKS)
-            .map_max_entries("places", MAX_VIP_BLOCKS)
+            .map_max_entries("slots", MAX_MAGLEV_TABLE_MEMORY_BLOCKS)
+            .map_max_entries("places", MAX_VIP_TABLE_MEMORY_BLOCKS)
             .map_max_entries("pool", pool_blocks_for_flow_count(sizes.max_flows))
             .map_max_entries("cpus", cpus)
             .map_max_entries("grants", cpus)

@@ -33,11 +33,11 @@ impl Default for MapCapacities {
 /// The maximum number of memory blocks for Maglev tables (128 million slots in total). The largest
 /// supported configuration needs a fifth of these slots. Usage doubles while services keep their
 /// previous tables, and doubles again during a configuration update.
-pub(crate) const MAX_MAGLEV_BLOCKS: u32 = 2048;
+pub(crate) const MAX_MAGLEV_TABLE_MEMORY_BLOCKS: u32 = 2048;
 
 /// The maximum number of memory blocks for VIP hash tables (a million buckets in total). Each
 /// service, address and `nat-transparent` backend needs two to four buckets.
-pub(crate) const MAX_VIP_BLOCKS: u32 = 1024;
+pub(crate) const MAX_VIP_TABLE_MEMORY_BLOCKS: u32 = 1024;
 
 /// The BPF maps `host` and `local` each hold at most this many of the host's own addresses. If the
 /// host has more addresses, replies to the host take the slow path.
