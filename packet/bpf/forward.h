@@ -437,8 +437,8 @@ INLINE int is_remote_unicast(struct shared *c, int v6, const u32 *address)
     return !(READ_ONCE(c->host[hash / 64]) >> hash % 64 & 1) || !map_lookup(&host, address);
 }
 
-/* Services with a port range. handle_range() and forward_range_reply() are global functions, so the
- * verifier checks each of them only once (see table.h). */
+/* Services with a port range. Their entry points are global functions, so the verifier checks each
+ * of them only once (see table.h). */
 
 /* Forwards a client's packet to a port-range service that tracks every flow. `f` is the packet's
  * flow, or null. Only the user-space engine creates flows for these services. */
@@ -496,28 +496,39 @@ INLINE int forward_range(context *ctx, int v6, struct shared *c, struct cpu *me,
                                              : forward_hashed(ctx, v6, c, me, in, p, r, now, 1, f);
 }
 
-/* Handles a packet that matched no single-port service in the VIP table: either a packet to a VIP,
- * or a packet from a `nat-transparent` backend. `r` is the entry of the matching port range and `f`
- * the tracked flow; both may be null. `how` holds the ingress port in its low byte and the kind of
- * range (KEY_KIND_VIP_PORT_RANGE or KEY_KIND_BACKEND_PORT_RANGE) above it. */
-__attribute__((noinline)) int handle_range(context *ctx, const struct packet *p, const struct vip_entry *r, struct flow *f, u32 how)
+/* Handles a packet that may come from a `nat-transparent` backend with a port range. `r` is the
+ * entry of the matching port range and `f` the tracked flow; both may be null. Merging this
+ * function into handle_range() would exceed the stack limit of Linux before 6.9. */
+__attribute__((noinline)) int handle_range_from_backend(context *ctx, const struct packet *p, const struct vip_entry *r, struct flow *f, u32 in)
 {
-    u32 zero = 0, in = how & 0xff;
+    u32 zero = 0;
+    struct shared *c = map_lookup(&shared, &zero);
+    struct cpu *me = this_cpu();
+    if (!p || !r || !c || !me)
+        return VERDICT_PASS;
+    const int v6 = !is_mapped(p->dst);
+    /* Copy the address to the stack. Before Linux 6.2 the verifier does not accept a global
+     * function's pointer argument as a map key. */
+    u32 client[4];
+    copy_words(client, p->dst);
+    OPAQUE(client[0]);
+    if (!is_remote_unicast(c, v6, client))
+        return VERDICT_PASS;
+    in &= 0xff;
+    return v6 ? forward_transparent_reply(ctx, 1, c, me, in, p, r, 1, f) : forward_transparent_reply(ctx, 0, c, me, in, p, r, 1, f);
+}
+
+/* Handles a packet to a VIP that matched no single-port service. `r` is the entry of the matching
+ * port range and `f` the tracked flow; both may be null. */
+__attribute__((noinline)) int handle_range(context *ctx, const struct packet *p, const struct vip_entry *r, struct flow *f, u32 in)
+{
+    u32 zero = 0;
     struct shared *c = map_lookup(&shared, &zero);
     struct cpu *me = this_cpu();
     if (!p || !c || !me)
         return VERDICT_PASS;
     const int v6 = !is_mapped(p->dst);
-    if (how >> 8 == KEY_KIND_BACKEND_PORT_RANGE) {
-        /* Copy the address to the stack. Before Linux 6.2 the verifier does not accept a global
-         * function's pointer argument as a map key. */
-        u32 client[4];
-        copy_words(client, p->dst);
-        OPAQUE(client[0]);
-        if (!r || !is_remote_unicast(c, v6, client))
-            return VERDICT_PASS;
-        return v6 ? forward_transparent_reply(ctx, 1, c, me, in, p, r, 1, f) : forward_transparent_reply(ctx, 0, c, me, in, p, r, 1, f);
-    }
+    in &= 0xff;
     if (r)
         return v6 ? forward_range(ctx, 1, c, me, in, p, r, f) : forward_range(ctx, 0, c, me, in, p, r, f);
     struct vip_entry *owned = find_vip(READ_ONCE(c->plan), p->dst, 0, 0, KEY_KIND_OWNED_ADDRESS);

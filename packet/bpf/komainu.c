@@ -107,7 +107,7 @@ static __attribute__((noinline)) int handle_unusual(context *ctx, u32 in, u32 v6
 }
 
 /* Looks up the port range and the flow of a packet that matched no single-port service, and passes
- * both to handle_range() in forward.h. */
+ * both to the handler for its direction in forward.h. */
 INLINE int handle_ranges(context *ctx, const struct packet *p, u64 plan, u32 how)
 {
     u32 zero = 0;
@@ -117,7 +117,7 @@ INLINE int handle_ranges(context *ctx, const struct packet *p, u64 plan, u32 how
     if (c && r)
         f = how >> 8 == KEY_KIND_VIP_PORT_RANGE ? find_flow(c, p, encode_service_and_port(r, p->dst_port))
                                                 : find_flow_to_client(c, p, encode_service_and_port(r, p->src_port));
-    return handle_range(ctx, p, r, f, how);
+    return how >> 8 == KEY_KIND_VIP_PORT_RANGE ? handle_range(ctx, p, r, f, how & 0xff) : handle_range_from_backend(ctx, p, r, f, how & 0xff);
 }
 
 /* Handles an ordinary TCP or UDP packet addressed to our MAC address. Returns NO_VERDICT for any
