@@ -19,8 +19,8 @@ use crate::lane::kernel::flow_table::pool::pool_blocks_for_flow_count;
 use crate::lane::kernel::maps::BpfMaps;
 use crate::lane::kernel::sys::{self, TestRunResult};
 
-static XDP_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/xdp.o"));
-static TC_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tc.o"));
+pub(super) static XDP_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/xdp.o"));
+pub(super) static TC_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tc.o"));
 
 /// A loaded eBPF program. Dropping it closes the program and its maps, but a program that is
 /// attached through a pinned link keeps running.

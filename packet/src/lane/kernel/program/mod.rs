@@ -10,6 +10,8 @@ pub(crate) mod link;
 pub(crate) mod loader;
 pub(crate) mod pins;
 pub(crate) mod sizes;
+#[cfg(test)]
+mod stack_limit_tests;
 pub(crate) mod tap;
 
 pub use self::hook::Hook;
