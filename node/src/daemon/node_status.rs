@@ -152,6 +152,7 @@ impl NodeStatus {
             ));
             warnings.extend(d.routing_monitor.warnings());
             warnings.extend(d.routing_monitor.outage_warnings(&view));
+            warnings.extend(networks::link_down_warnings(&view, &d.data_path_adapter.data_path().links()));
             warnings.extend(d.misdirected_traffic.warnings());
             warnings.extend(d.uplink_monitor.warnings());
             if !d.address_move_tracker.is_routed() {

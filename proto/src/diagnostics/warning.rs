@@ -318,6 +318,12 @@ catalogue! {
         GroupWithoutOwner "group_without_owner" Critical [group] { group: String }
             => format!("Group {group} has no owner, so its VIPs do not respond.");
 
+        /// The owner has no link to the network of the group's VIPs, and no other balancer is better.
+        VipLinkDown "vip_link_down" Critical [group] { group: String, node: String, interface: String }
+            => format!("Clients cannot reach the VIPs of group {group}, because interface {interface} of its \
+                 owner {node} has no link."),
+            "Check the cables and switch ports of all balancers.";
+
         /// A tracked check is down on the node that serves its group.
         TrackedCheckFailedOnOwner "tracked_check_failed_on_owner" Critical [group, check, node] { group: String, check: String, node: String, reason: String }
             => format!("Tracked check {check} of group {group} fails on its owner {node}: {reason}."),
