@@ -193,7 +193,10 @@ pub(super) async fn record_outages(context: &Context) {
     let mut pauses = PauseDetector::default();
     let mut restarts = RestartDetector::load(&context.data_dir).await;
     loop {
-        ticks.tick().await;
+        tokio::select! {
+            _ = ticks.tick() => {}
+            () = restarts.follow_ownership_changes(&context.cluster) => {}
+        }
         let view = context.cluster.current_cluster_view();
         let are_balancers_alive = view.members.iter().all(|m| m.alive || m.node.role != Role::Balancer);
         tracker.observe_leader(view.leader.is_some().then_some(view.term), are_balancers_alive);

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use komainu_cluster::shell::ClusterView;
+use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{Event, State};
 use komainu_proto::diagnostics::{EventData, Warning};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -21,6 +21,8 @@ use crate::record::outages::{MIN_OUTAGE_MS, Outage};
 const FILE_NAME: &str = "owned-groups.json";
 /// The interval at which an owner refreshes the file's modification time.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum time between two writes that changes of ownership cause.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The name and epoch of each group that a node owns.
 type OwnedGroups = Vec<(String, u64)>;
@@ -78,9 +80,21 @@ impl RestartDetector {
             .collect()
     }
 
+    /// Updates the file whenever this node gains or loses a group, so that a crash just after a
+    /// takeover is recorded too. Never returns, and is cancel-safe.
+    pub(super) async fn follow_ownership_changes(&mut self, cluster: &ClusterHandle) {
+        let mut views = cluster.cluster_view_watch();
+        loop {
+            let saved = &self.owned_groups_on_disk;
+            let _ = views.wait_for(|view| view.leader.is_some() && owned_groups(view) != *saved).await;
+            let view = views.borrow().clone();
+            self.save_owned_groups(&view);
+            tokio::time::sleep(MIN_WRITE_INTERVAL).await;
+        }
+    }
+
     fn save_owned_groups(&mut self, view: &ClusterView) {
-        let owned = view.state.groups.iter().filter(|group| group.owner == Some(view.node.id));
-        let owned: OwnedGroups = owned.map(|group| (group.config.name.clone(), group.epoch)).collect();
+        let owned = owned_groups(view);
         let has_changed = owned != self.owned_groups_on_disk;
         let is_due = self.last_write.as_ref().is_none_or(|(at, _)| at.elapsed() >= REFRESH_INTERVAL);
         let is_writing = self.last_write.as_ref().is_some_and(|(_, task)| !task.is_finished());
@@ -98,6 +112,11 @@ impl RestartDetector {
         });
         self.last_write = Some((Instant::now(), task));
     }
+}
+
+fn owned_groups(view: &ClusterView) -> OwnedGroups {
+    let owned = view.state.groups.iter().filter(|group| group.owner == Some(view.node.id));
+    owned.map(|group| (group.config.name.clone(), group.epoch)).collect()
 }
 
 fn is_group_epoch_at_most(state: &State, group: &str, epoch: u64) -> bool {
