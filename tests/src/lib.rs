@@ -12,6 +12,7 @@ pub mod bench;
 pub mod bird;
 pub mod chaos;
 pub mod data_path;
+pub mod data_path_faults;
 pub mod grpc;
 pub mod http_service;
 pub mod https;
@@ -77,10 +78,11 @@ std::thread_local! {
 }
 
 /// Runs a test in which all nodes use the data path `lane`.
-pub fn with_data_path(lane: DataPathKind, test: impl FnOnce()) {
+pub fn with_data_path<R>(lane: DataPathKind, test: impl FnOnce() -> R) -> R {
     SELECTED_DATA_PATH.set(Some(lane));
-    test();
+    let result = test();
     SELECTED_DATA_PATH.set(None);
+    result
 }
 
 /// Returns the data path name for the `lane` key of the node configuration files. The name comes

@@ -17,6 +17,7 @@ use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfPreflightLoadPolicy
 use komainu_packet::lane::{Counters, DataPathError, DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID, LeaseRenewer};
+use komainu_tests::data_path_faults::detach_ebpf_program;
 
 const UDP_SERVICE_PORT: u16 = 5353;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -260,8 +261,26 @@ fn tc_program_attaches_as_a_filter_on_kernels_without_tcx() {
     // exists.
     let again = data_path::start_data_path(&lab, "lb1", DataPathKind::Tc, without_links).unwrap();
     assert_eq!(filters(), 1);
+    fixture.data_path.stop();
     again.stop();
     assert_eq!(filters(), 0);
+}
+
+#[test]
+fn ebpf_program_is_attached_again_after_another_process_detaches_it() {
+    let lab = build_lab();
+    let config = AfPacketConfig { force_clsact_filter: true, ..default_config() };
+    for config in [default_config(), config] {
+        let data_path = data_path::start_data_path(&lab, "lb1", DataPathKind::Tc, config).unwrap();
+        let fixture = UdpFixture::with_data_path(&lab, data_path);
+        // The second round shows that the new attachment is monitored too.
+        for _ in 0..2 {
+            wait_until("traffic", || fixture.delivers_datagram());
+            detach_ebpf_program(lab.host("lb1"));
+        }
+        wait_until("traffic after the program was detached", || fixture.delivers_datagram());
+        assert_eq!(fixture.data_path.check_forwarding_health(), Ok(()));
+    }
 }
 
 #[test]

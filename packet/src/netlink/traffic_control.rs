@@ -119,6 +119,20 @@ fn attach_with_priority(
     kernel.request(RouteNetlinkMessage::NewTrafficFilter(filter), replace)
 }
 
+/// Returns whether our ingress filter is attached to an interface.
+///
+/// # Errors
+/// The kernel does not respond, or rejects the request for another reason than a missing filter.
+pub fn has_ingress_filter(ifindex: u32) -> io::Result<bool> {
+    let query =
+        RouteNetlinkMessage::GetTrafficFilter(filter_message(ifindex, Direction::Ingress, FILTER_PRIORITY));
+    match RequestSocket::new()?.request(query, NLM_F_REQUEST | NLM_F_ACK) {
+        // `EINVAL` means that the qdisc or its filter chain does not exist.
+        Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::EINVAL)) => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
 /// Removes our ingress filter. The qdisc stays, because other programs may have filters on it. A
 /// qdisc without filters has no effect.
 ///

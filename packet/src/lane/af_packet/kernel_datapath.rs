@@ -30,6 +30,10 @@ pub trait EbpfFastPath: Send {
     /// retried later.
     fn update_ports(&mut self, ports: [Option<&PortConfig>; Port::MAX_INTERFACES]) -> Result<(), String>;
 
+    /// Returns whether another process has detached the eBPF program from an interface.
+    /// [`EbpfFastPath::update_ports`] attaches the program again.
+    fn is_detached(&self) -> bool;
+
     /// Installs the engine's active forwarding tables in the eBPF program.
     ///
     /// # Errors

@@ -68,7 +68,8 @@ pub struct EngineThread {
     pub(super) fast_path: Option<Box<dyn EbpfFastPath>>,
     /// The time at which to retry applying the interface configuration to the eBPF program.
     pub(super) reattach_fast_path_at: Option<BootTime>,
-    /// Whether the last attempt to apply the interface configuration to the eBPF program failed.
+    /// Whether the interface configuration must be applied to the eBPF program again, because the
+    /// last attempt failed or the program was detached.
     pub(super) fast_path_attach_failed: bool,
     pub(super) interface_names: InterfaceNames,
     /// The network interfaces that the data path is configured to use.
@@ -160,6 +161,9 @@ impl EngineThread {
             && fast_path.next_deadline() <= now
         {
             fast_path.run_maintenance(&mut self.engine, &self.next_hops, now);
+            if fast_path.is_detached() {
+                (self.fast_path_attach_failed, self.reattach_fast_path_at) = (true, Some(now));
+            }
         }
         for (index, address) in self.next_hops.take_stale_neighbours() {
             self.netlink.resolve_neighbour(index, address);

@@ -14,6 +14,7 @@ use super::flow_table::growth_stage::FlowTableGrowthStatus;
 use super::maps::BpfMaps;
 use super::plan::writer::{BackendDestination, PlanSnapshot, PlanWriter};
 use super::program::attach::{AttachedProgram, AttachedProxyReplyProgram};
+use super::program::attachment_watcher::AttachmentWatcher;
 use super::program::hook::Hook;
 use super::program::loader::LoadedEbpfProgram;
 use super::program::tap::SlowPathTapDevice;
@@ -53,6 +54,8 @@ pub struct EbpfFastPathManager {
     interface_names: InterfaceNames,
     punt_devices: [Option<SlowPathTapDevice>; Port::MAX_INTERFACES],
     attached_programs: [Option<AttachedProgram>; Port::MAX_INTERFACES],
+    /// The thread that checks the attachments. It starts with the first attachment.
+    attachment_watcher: Option<AttachmentWatcher>,
     /// The eBPF program that is attached to the device of the local HTTP proxy.
     proxy_reply_program: Option<AttachedProxyReplyProgram>,
     /// Whether tcx links are used if the kernel supports them.
@@ -110,6 +113,7 @@ impl EbpfFastPathManager {
             interface_names: names,
             punt_devices: taps,
             attached_programs: [const { None }; Port::MAX_INTERFACES],
+            attachment_watcher: None,
             proxy_reply_program: None,
             use_tcx_links: links,
             attach_mode: mode,
@@ -139,9 +143,21 @@ impl EbpfFastPathManager {
 
     fn attach(&mut self, port: Port, config: &PortConfig) -> Result<(), String> {
         let p = port as usize;
-        if self.attached_programs[p].as_ref().is_some_and(|a| a.ifindex() == config.ifindex) {
-            return Ok(());
+        if let Some(attached) = self.attached_programs[p].as_ref().filter(|a| a.ifindex() == config.ifindex) {
+            if !attached.state().is_lost() {
+                return Ok(());
+            }
+            tracing::warn!(
+                interface = self.interface_names[p].as_deref(),
+                "another process has detached the eBPF program, so it is attached again"
+            );
         }
+        let watcher = match self.attachment_watcher.take() {
+            Some(watcher) => watcher,
+            None => AttachmentWatcher::start()
+                .map_err(|e| format!("failed to start the thread that checks the eBPF program: {e}"))?,
+        };
+        let watcher = self.attachment_watcher.insert(watcher);
         // Detach from the previous interface first, because the new link reuses the pin's path.
         self.attached_programs[p] = None;
         let Some(name) = &self.interface_names[p] else { return Ok(()) };
@@ -154,6 +170,7 @@ impl EbpfFastPathManager {
             mode = attached.mode(),
             "eBPF program attached"
         );
+        watcher.watch(attached.state());
         self.attached_programs[p] = Some(attached);
         Ok(())
     }
@@ -327,6 +344,10 @@ impl EbpfFastPath for EbpfFastPathManager {
         }
         self.publish_attach_mode();
         outcome
+    }
+
+    fn is_detached(&self) -> bool {
+        self.attached_programs.iter().flatten().any(|attached| attached.state().is_lost())
     }
 
     fn install_forwarding_tables(

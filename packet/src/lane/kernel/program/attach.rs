@@ -5,7 +5,9 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use super::attachment_watcher::AttachmentState;
 use super::hook::Hook;
 use super::link::{AttachPoint, BpfLink};
 use super::pins;
@@ -21,12 +23,13 @@ pub const XDP_GENERIC_MODE: &str = "generic";
 pub struct AttachedProgram {
     ifindex: u32,
     method: AttachMethod,
+    state: Arc<AttachmentState>,
 }
 
 #[derive(Debug)]
 enum AttachMethod {
     /// Attached through a pinned BPF link.
-    Link { _link: BpfLink, pin_path: PathBuf, attach_point: AttachPoint },
+    Link { link: Arc<BpfLink>, pin_path: PathBuf, attach_point: AttachPoint },
     /// Attached as a filter of the `clsact` qdisc, on kernels without tcx links.
     ClsactFilter,
 }
@@ -56,7 +59,9 @@ impl AttachedProgram {
         let links = links || hook == Hook::Xdp;
         let adopted = if links { take_over_pinned_link(hook, program, ifindex, &pin) } else { None };
         let how = match adopted {
-            Some((link, point)) => AttachMethod::Link { _link: link, pin_path: pin, attach_point: point },
+            Some((link, point)) => {
+                AttachMethod::Link { link: Arc::new(link), pin_path: pin, attach_point: point }
+            }
             None => {
                 pins::unlink(&pin).map_err(refused("failed to remove an old BPF link"))?;
                 let created = if links { create_link(hook, program, name, ifindex)? } else { None };
@@ -69,7 +74,7 @@ impl AttachedProgram {
                             // left behind.
                             let _ = traffic_control::detach_ingress_filter(ifindex);
                         }
-                        AttachMethod::Link { _link: link, pin_path: pin, attach_point: point }
+                        AttachMethod::Link { link: Arc::new(link), pin_path: pin, attach_point: point }
                     }
                     None => {
                         traffic_control::attach_tc_filter(
@@ -85,7 +90,17 @@ impl AttachedProgram {
         };
         // Remove any link that an earlier process left at the other hook.
         pins::unlink(&other).map_err(refused("failed to remove the BPF link of another data path"))?;
-        Ok(AttachedProgram { ifindex, method: how })
+        let link = match &how {
+            AttachMethod::Link { link, .. } => Some(link),
+            AttachMethod::ClsactFilter => None,
+        };
+        let state = AttachmentState::new(ifindex, link);
+        Ok(AttachedProgram { ifindex, method: how, state })
+    }
+
+    /// Returns the state that shows whether another process has detached the program.
+    pub fn state(&self) -> &Arc<AttachmentState> {
+        &self.state
     }
 
     /// Returns the interface index.

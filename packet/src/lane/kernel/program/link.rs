@@ -179,7 +179,8 @@ impl BpfLink {
         Ok((info.kind == point.link_type() && info.ifindex != 0).then_some(info.ifindex))
     }
 
-    /// Returns whether the link's interface is gone, so that the link no longer attaches anything.
+    /// Returns whether the link no longer attaches anything, because it was detached or its
+    /// interface is gone.
     ///
     /// # Errors
     /// The descriptor is not a link.

@@ -1,6 +1,7 @@
 //! Loads, attaches and pins the eBPF program.
 
 pub(crate) mod attach;
+pub(crate) mod attachment_watcher;
 pub(crate) mod check;
 pub mod claim;
 pub(crate) mod clock;

@@ -1,0 +1,85 @@
+//! Breaks the data path of a running node while the rest of its daemon keeps working.
+
+use std::ffi::CString;
+use std::fs;
+use std::io::Error;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+use std::ptr::null_mut;
+
+use komainu_lab::Host;
+
+const BPF_OBJ_GET: libc::c_long = 7;
+const BPF_LINK_DETACH: libc::c_long = 34;
+/// The name of the thread that runs the user-space engine.
+const ENGINE_THREAD_NAME: &str = "komainu-lane";
+
+/// Detaches the eBPF program from `eth0`, as `bpftool link detach` does. If the program is a
+/// `clsact` filter, deletes the qdisc instead.
+pub fn detach_ebpf_program(host: &Host) {
+    let namespace = host.run_in_namespace(|| fs::metadata("/proc/thread-self/ns/net")).unwrap().ino();
+    let directory = Path::new("/sys/fs/bpf/komainu").join(format!("net-{namespace}"));
+    match ["eth0-tc", "eth0-xdp"].iter().map(|name| directory.join(name)).find(|pin| pin.exists()) {
+        Some(pin) => detach_pinned_link(&pin),
+        None => {
+            let delete = || Command::new("tc").args(["qdisc", "del", "dev", "eth0", "clsact"]).status();
+            assert!(host.run_in_namespace(delete).unwrap().success());
+        }
+    }
+}
+
+fn detach_pinned_link(pin: &Path) {
+    let path = CString::new(pin.as_os_str().as_bytes()).unwrap();
+    let attributes = [path.as_ptr() as u64, 0];
+    // SAFETY: the attributes start with the address of the path, which outlives the call.
+    let fd =
+        unsafe { libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, &raw const attributes, size_of_val(&attributes)) };
+    assert!(fd >= 0, "failed to open {}: {}", pin.display(), Error::last_os_error());
+    // SAFETY: the kernel has just returned this descriptor, so nothing else owns it.
+    let link = unsafe { OwnedFd::from_raw_fd(fd as i32) };
+    let fd = link.as_raw_fd();
+    // SAFETY: the only attribute of this command is the descriptor of the link.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, BPF_LINK_DETACH, &raw const fd, size_of_val(&fd)) };
+    assert_eq!(result, 0, "failed to detach {}: {}", pin.display(), Error::last_os_error());
+}
+
+/// A daemon's engine thread that is stopped with ptrace(2). A signal would stop the whole process.
+/// The thread resumes when this value is dropped, which must happen on the thread that created it.
+#[derive(Debug)]
+pub struct StoppedEngineThread(libc::pid_t);
+
+impl StoppedEngineThread {
+    /// Stops the engine thread of the daemon `pid`.
+    pub fn stop(pid: i32) -> StoppedEngineThread {
+        let mut threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().map(Result::unwrap);
+        let is_engine = |thread: &fs::DirEntry| {
+            fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.trim() == ENGINE_THREAD_NAME)
+        };
+        let thread = threads.find(is_engine).expect("the daemon has no engine thread");
+        let id: libc::pid_t = thread.file_name().to_str().unwrap().parse().unwrap();
+        // SAFETY: none of these calls is given an address.
+        let is_stopped = unsafe {
+            libc::ptrace(libc::PTRACE_SEIZE, id, 0usize, 0usize) == 0
+                && libc::ptrace(libc::PTRACE_INTERRUPT, id, 0usize, 0usize) == 0
+                && libc::waitpid(id, null_mut(), libc::__WALL) == id
+        };
+        assert!(is_stopped, "failed to stop the engine thread: {}", Error::last_os_error());
+        StoppedEngineThread(id)
+    }
+}
+
+impl Drop for StoppedEngineThread {
+    fn drop(&mut self) {
+        // SAFETY: neither call is given an address.
+        unsafe {
+            // If the daemon has exited, the tracer must reap the thread before the daemon's parent
+            // can reap the process.
+            if libc::ptrace(libc::PTRACE_DETACH, self.0, 0usize, 0usize) != 0 {
+                libc::waitpid(self.0, null_mut(), libc::__WALL);
+            }
+        }
+    }
+}
