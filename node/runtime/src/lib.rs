@@ -7,6 +7,8 @@
 //! | [`health_targets`] | derives the health check targets |
 //! | [`flow_sync`] | synchronises tracked connections with the other balancers |
 //! | [`self_health`] | decides whether this node is eligible to own a group |
+//! | [`default_routes`] | notices when the service interface loses a default route |
+//! | [`owner_faults`] | warns when this node owns a group that it cannot serve |
 //! | [`readiness`] | measures how well this node could serve each group |
 //! | [`pair`] | supports two balancers without a witness |
 //! | [`owner_hook`] | has a cloud provider move a group's addresses to its owner |
@@ -19,12 +21,14 @@
 //! | [`networks`] | warns about group addresses that may be unreachable |
 
 pub mod backend_dns;
+pub mod default_routes;
 pub mod flow_sync;
 pub mod health_targets;
 pub mod installer;
 pub mod misdirected_traffic;
 pub mod neighbours;
 pub mod networks;
+pub mod owner_faults;
 pub mod owner_hook;
 pub mod pair;
 pub mod planner;

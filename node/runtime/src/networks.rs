@@ -11,7 +11,6 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, PoisonError};
 
-use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::{GroupState, State};
 use komainu_packet::engine::Port;
 use komainu_packet::lane::{BackendCounters, LinkInfo};
@@ -258,25 +257,6 @@ pub fn status_warnings(
 
 fn vips_and_snat_addresses(group: &GroupState) -> impl Iterator<Item = IpAddr> + '_ {
     group.config.vips.iter().chain(&group.config.snat).copied()
-}
-
-/// Returns a warning for each group that this node owns although the interface in the subnet of one
-/// of its VIPs has no link.
-pub fn link_down_warnings(view: &ClusterView, links: &[LinkInfo]) -> Vec<Warning> {
-    let groups = view.state.groups.iter();
-    let owned = groups.filter(|g| g.owner == Some(view.node.id) && g.config.announce != Announce::Route);
-    owned
-        .filter_map(|group| {
-            let has_vip =
-                |(own, len): &(IpAddr, u8)| group.config.vips.iter().any(|vip| same_prefix(*own, *vip, *len));
-            let link = links.iter().find(|link| !link.up && link.addresses.iter().any(has_vip))?;
-            Some(Warning::VipLinkDown {
-                group: group.config.name.clone(),
-                node: view.node.name.clone(),
-                interface: link.name.clone(),
-            })
-        })
-        .collect()
 }
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ use komainu_packet::vip_routes::{SharedVipRouteDeadline, VipRoutes};
 use komainu_proto::cluster::invitation_server::InvitationServer;
 use komainu_proto::diagnostics::Warning;
 use komainu_runtime::backend_dns::BackendResolver;
+use komainu_runtime::default_routes::KnownDefaultGateways;
 use komainu_runtime::flow_sync::FlowSync;
 use komainu_runtime::health_targets::HealthCheckedServices;
 use komainu_runtime::installer::{
@@ -97,6 +98,7 @@ struct RunningDataPath {
     health_checker: Arc<HealthChecker>,
     tracked_checks: Arc<TrackedChecks>,
     table_installer: Arc<ForwardingTableInstaller>,
+    gateway_reachability: Arc<GatewayReachability>,
 }
 
 impl Node {
@@ -233,6 +235,7 @@ impl Node {
                 backend_resolver: server_names.clone(),
                 address_move_tracker: delivery.clone(),
                 routing_monitor: speaker.clone(),
+                gateway_reachability: d.gateway_reachability.clone(),
                 misdirected_traffic: misdirected_traffic.clone(),
                 uplink_monitor: uplink_monitor.clone(),
                 failed_trials: failed_trials.clone(),
@@ -274,6 +277,10 @@ impl Node {
             health_checker: data_path.as_ref().map(|d| d.health_checker.clone()),
             tracked_checks: data_path.as_ref().map(|d| d.tracked_checks.clone()),
             routing_monitor: speaker.clone(),
+            gateway_reachability: data_path
+                .as_ref()
+                .map(|d| d.gateway_reachability.clone())
+                .unwrap_or_default(),
             join_invitations: invitations,
             warning_source: collect_warnings,
             node_details_fn: own_details,
@@ -683,6 +690,7 @@ fn start_data_path(
         health_checker: checker,
         tracked_checks: Arc::new(TrackedChecks::new(Arc::new(tracked_probe))),
         table_installer: Arc::new(installer),
+        gateway_reachability: Arc::default(),
     })
 }
 
@@ -697,9 +705,9 @@ fn watch_own_health(
 ) -> impl Future<Output = FatalDaemonError> + use<> {
     let named = config.service_network.as_ref().and_then(|service| service.gateway);
     let (lane, checker) = (data_path.data_path_adapter.data_path().clone(), data_path.health_checker.clone());
+    let reachability = data_path.gateway_reachability.clone();
     async move {
-        let (trust, reachability) =
-            (Mutex::new(LinkDownHealthCheckSuppressor::default()), GatewayReachability::default());
+        let trust = Mutex::new(LinkDownHealthCheckSuppressor::default());
         let others_reach = || {
             let view = cluster.cluster_view_watch().borrow().clone();
             let mut others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);
@@ -719,8 +727,11 @@ fn watch_own_health(
                 Instant::now(),
             ));
         };
-        let arbiter =
-            || ConnectivityProbeTarget::select(named, &lane, &cluster.cluster_view_watch().borrow().state);
+        let mut known_gateways = KnownDefaultGateways::default();
+        let arbiter = || {
+            let state = cluster.cluster_view_watch().borrow().state.clone();
+            ConnectivityProbeTarget::select(named, &lane, &state, &mut known_gateways)
+        };
         let watched = self_health::monitor_node_health(
             lane.clone(),
             arbiter,

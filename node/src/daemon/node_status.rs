@@ -28,11 +28,13 @@ use komainu_runtime::installer::{DataPathAdapter, ForwardingTableInstallStatus};
 use komainu_runtime::misdirected_traffic::MisdirectedTraffic;
 use komainu_runtime::neighbours;
 use komainu_runtime::networks;
+use komainu_runtime::owner_faults::owner_fault_warnings;
 use komainu_runtime::owner_hook::OwnerHookProgressTracker;
 use komainu_runtime::pair;
 use komainu_runtime::planner;
 use komainu_runtime::readiness::{self, FailedTrials, TrackedChecks};
 use komainu_runtime::routing::monitor::RoutingMonitor;
+use komainu_runtime::self_health::GatewayReachability;
 use komainu_runtime::uplinks::UplinkMonitor;
 use komainu_runtime::vip_probe::SharedVipProbeResults;
 use komainu_system::disk::low_space_warning;
@@ -77,6 +79,7 @@ pub(super) struct DataPathStatus {
     pub(super) backend_resolver: Arc<BackendResolver>,
     pub(super) address_move_tracker: Arc<OwnerHookProgressTracker>,
     pub(super) routing_monitor: Arc<RoutingMonitor>,
+    pub(super) gateway_reachability: Arc<GatewayReachability>,
     pub(super) misdirected_traffic: Arc<MisdirectedTraffic>,
     pub(super) uplink_monitor: Arc<UplinkMonitor>,
     pub(super) failed_trials: Arc<FailedTrials>,
@@ -152,7 +155,7 @@ impl NodeStatus {
             ));
             warnings.extend(d.routing_monitor.warnings());
             warnings.extend(d.routing_monitor.outage_warnings(&view));
-            warnings.extend(networks::link_down_warnings(&view, &d.data_path_adapter.data_path().links()));
+            warnings.extend(owner_fault_warnings(&view, lane, &d.gateway_reachability));
             warnings.extend(d.misdirected_traffic.warnings());
             warnings.extend(d.uplink_monitor.warnings());
             if !d.address_move_tracker.is_routed() {

@@ -324,6 +324,18 @@ catalogue! {
                  owner {node} has no link."),
             "Check the cables and switch ports of all balancers.";
 
+        /// The owner's data path has stopped or hangs, and no other balancer is better.
+        OwnerNotForwarding "owner_not_forwarding" Critical [group] { group: String, node: String, reason: String }
+            => format!("The data path of {node}, the owner of group {group}, is not forwarding: {reason}."),
+            format!("Read the daemon's log on {node}. Restart the daemon if the fault remains.");
+
+        /// The owner has lost its gateway or its default route, and no other balancer is better.
+        OwnerGatewayLost "owner_gateway_lost" Critical [group] { group: String, node: String, reason: String }
+            => format!("Clients in other subnets may get no response from group {group}, because its owner \
+                 {node} has lost its gateway: {reason}."),
+            "Check the router, the switch ports and the default routes of all balancers. If you removed the \
+             default route on purpose, restart the daemon.";
+
         /// A tracked check is down on the node that serves its group.
         TrackedCheckFailedOnOwner "tracked_check_failed_on_owner" Critical [group, check, node] { group: String, check: String, node: String, reason: String }
             => format!("Tracked check {check} of group {group} fails on its owner {node}: {reason}."),

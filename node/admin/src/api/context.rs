@@ -15,6 +15,7 @@ use komainu_proto::diagnostics::Warning;
 use komainu_runtime::owner_hook::OwnerHookProgressTracker;
 use komainu_runtime::readiness::TrackedChecks;
 use komainu_runtime::routing::monitor::RoutingMonitor;
+use komainu_runtime::self_health::GatewayReachability;
 use komainu_runtime::vip_probe::SharedVipProbeResults;
 use tonic::Status;
 
@@ -65,6 +66,8 @@ pub struct Context {
     pub tracked_checks: Option<Arc<TrackedChecks>>,
     /// The status of this machine's routing daemon.
     pub routing_monitor: Arc<RoutingMonitor>,
+    /// The results of this node's gateway checks.
+    pub gateway_reachability: Arc<GatewayReachability>,
     /// The join codes that this node has created for new nodes.
     pub join_invitations: Arc<Invitations>,
     /// The source of the daemon's warnings. The `Status` call shows them together with the cluster

@@ -9,7 +9,7 @@ use komainu_cluster::state::{Event, State};
 use komainu_proto::cluster::{OutagesQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::{EventData, Severity, Warning};
 use komainu_proto::domain::Role;
-use komainu_runtime::networks::link_down_warnings;
+use komainu_runtime::owner_faults::owner_fault_warnings;
 use tokio::time::MissedTickBehavior;
 
 use super::context::Context;
@@ -174,9 +174,12 @@ fn current_outage_warnings(context: &Context, view: &ClusterView) -> Vec<(Outage
             warnings::service_warnings(view).into_iter().chain(context.vip_probes.warnings(view));
         let of_tracked_checks = context.tracked_checks.iter().flat_map(|checks| checks.warnings(view));
         let of_routes = context.routing_monitor.outage_warnings(view);
-        let of_links = context.data_path.iter().flat_map(|path| link_down_warnings(view, &path.links()));
+        let of_node = context
+            .data_path
+            .iter()
+            .flat_map(|path| owner_fault_warnings(view, path, &context.gateway_reachability));
         let critical = of_services
-            .chain(of_links)
+            .chain(of_node)
             .chain(of_tracked_checks)
             .chain(of_routes)
             .filter(|warning| warning.severity() == Severity::Critical);

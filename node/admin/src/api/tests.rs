@@ -191,6 +191,7 @@ impl TestCluster {
             health_checker: None,
             tracked_checks: None,
             routing_monitor: Arc::default(),
+            gateway_reachability: Arc::default(),
             join_invitations: Invitations::new(config.clone()),
             warning_source: Arc::new(|| vec![komainu_proto::diagnostics::Warning::LogLinesLost { lines: 3 }]),
             node_details_fn: node::local_node_details,

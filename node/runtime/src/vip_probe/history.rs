@@ -90,6 +90,11 @@ impl ProbeHistory {
         self.failures_by_backend.retain(|backend, _| backends.contains(backend));
     }
 
+    /// Returns whether any probe has succeeded.
+    pub fn has_succeeded(&self) -> bool {
+        self.has_succeeded
+    }
+
     /// Returns whether there are recent failures that further probes must confirm or clear.
     pub fn has_unconfirmed_failures(&self) -> bool {
         self.consecutive_failures > 0 || !self.failures_by_backend.is_empty()

@@ -188,6 +188,7 @@ fn select_vips_to_probe(view: &ClusterView, place: &LocalNetwork, subnets: &[(Ip
                 dns_query_name: None,
                 is_sent_over_network: true,
                 is_routed: on_link.is_none(),
+                may_be_blocked: place.has_routed_fabric,
             };
             if routed::reason_to_skip_probe(view, place, &path).is_some() {
                 continue;
@@ -196,10 +197,8 @@ fn select_vips_to_probe(view: &ClusterView, place: &LocalNetwork, subnets: &[(Ip
             let ports: Vec<ProbeSpec> = checks
                 .filter_map(|tracked| probe_for_tracked_check_port(&view.state, group, tracked, &path))
                 .collect();
-            // Do not require a reply on a cloud network, which may block traffic from one machine
-            // to another machine's VIP.
             let fails_if_never_replied = path.is_routed
-                && !place.has_routed_fabric
+                && !path.may_be_blocked
                 && ports.iter().any(|port| port.dns_query_name.is_none());
             let (group, owner) = (group.config.name.clone(), node_name(view, owner));
             vips.push(LocalVip { group, owner, path, ports, fails_if_never_replied });
@@ -300,6 +299,7 @@ mod tests {
             dns_query_name: None,
             is_sent_over_network: true,
             is_routed: false,
+            may_be_blocked: false,
         }
     }
 

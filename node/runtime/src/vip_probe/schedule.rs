@@ -184,7 +184,9 @@ impl ProbeSchedule {
         probe.history.add_result(result, backend);
         probe.initial_probes_left = probe.initial_probes_left.saturating_sub(1);
         probe.next_probe_at = now
-            + if has_timed_out {
+            + if spec.may_be_blocked && !probe.history.has_succeeded() {
+                FAILURE_RECHECK_INTERVAL
+            } else if has_timed_out {
                 Duration::ZERO
             } else if probe.initial_probes_left > 0 || probe.history.has_unconfirmed_failures() {
                 FAILURE_RECHECK_INTERVAL
@@ -253,6 +255,13 @@ impl ProbeSchedule {
         };
         if let Some(reason) = self.scheduled_probes.get(spec).and_then(|probe| probe.skip_reason) {
             return ProbeStatus::NotProbed(reason);
+        }
+        let has_succeeded =
+            self.scheduled_probes.get(spec).is_some_and(|probe| probe.history.has_succeeded());
+        if spec.may_be_blocked && !has_succeeded {
+            return ProbeStatus::NotProbed(
+                "no probe has reached the VIP yet, and the cloud network may block the probes",
+            );
         }
         let verdict = self
             .scheduled_probes

@@ -55,6 +55,9 @@ pub struct ProbeSpec {
     pub is_sent_over_network: bool,
     /// True if the VIP is outside this node's subnets, so that clients reach it through a router.
     pub is_routed: bool,
+    /// True if failures count only after the first success. A cloud network may not route one
+    /// machine's packets to another machine's VIP.
+    pub may_be_blocked: bool,
 }
 
 impl ProbeSpec {
@@ -134,8 +137,8 @@ fn build_probe_spec(
     let own = place.addresses.iter().find(|(own, len)| same_prefix(*own, config.vip, *len));
     // An ARP-announced VIP outside this node's subnets needs a static route. A probe tests that
     // route only if the probe crosses the network.
-    let needs_static_route = side == ProbePath::OverNetwork && !place.has_routed_fabric;
-    let is_routed = own.is_none() && (group.config.announce == Announce::Route || needs_static_route);
+    let is_announced_as_route = group.config.announce == Announce::Route;
+    let is_routed = own.is_none() && (is_announced_as_route || side == ProbePath::OverNetwork);
     let routable =
         place.addresses.iter().find(|(own, _)| is_routed && is_routable_source_for_vip(*own, config.vip));
     let &(from, _) = own.or(routable).ok_or("the VIP is outside the probing node's networks")?;
@@ -199,6 +202,7 @@ fn build_probe_spec(
         dns_query_name: dns,
         is_sent_over_network: side == ProbePath::OverNetwork,
         is_routed,
+        may_be_blocked: is_routed && place.has_routed_fabric && !is_announced_as_route,
     })
 }
 
