@@ -4,7 +4,8 @@
 //! - While the client fails for longer than [`FAULT_REPORT_DEADLINE`], no node reports healthy, and
 //!   `report` shows the outage afterwards.
 //! - One fault causes at most [`MAX_OWNER_CHANGES`] owner changes. The test bed checks that a VIP
-//!   on the service network never has two owners.
+//!   on the service network never has two owners. For a routed VIP, the router must end up with
+//!   a route to only one balancer, unless the group is active/active.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -64,6 +65,9 @@ pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineStrictness)
 
     if scenario.fault == Fault::Removed && scenario.layout.uses_bgp() && site.has_route(affected[0]) {
         return Err(format!("{} announces the VIP after its removal", affected[0]));
+    }
+    if scenario.layout.uses_bgp() && !scenario.layout.is_all_active() && scenario.is_survivable_fault() {
+        expect_one_next_hop(&site).map_err(with_events)?;
     }
     // Do not count owner changes in standalone mode, where the epoch jumps to a new range and only
     // one node can own the group.
@@ -131,6 +135,16 @@ fn expect_warnings(site: &ReadinessFixture, observers: &[String]) -> Result<Stri
         }
     }
     Ok("no node reported healthy".to_owned())
+}
+
+/// Waits until the router sends the VIP's traffic to exactly one balancer. Both balancers announce
+/// the VIP for a moment during a switchover.
+fn expect_one_next_hop(site: &ReadinessFixture) -> Result<(), String> {
+    let has_one = || match site.count_next_hops_of_router() {
+        1 => Ok(()),
+        count => Err(format!("the router has {count} next hops")),
+    };
+    wait_for("the router to use one balancer", CLUSTER_STATE_WAIT_TIMEOUT, has_one).map_err(|e| e.to_string())
 }
 
 fn expect_reported_outage(site: &ReadinessFixture) -> Result<(), String> {

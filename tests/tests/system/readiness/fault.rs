@@ -5,6 +5,7 @@ use std::process::Command;
 
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::bird;
+use komainu_tests::data_path_faults::{StoppedEngineThread, detach_ebpf_program};
 use komainu_tests::http_service::proxy_pids;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -25,7 +26,16 @@ impl ReadinessFixture {
                 }
             }
             Fault::BackendPathDrops => cluster.lab.block_switch_port(node, INSIDE_SEGMENT).unwrap(),
+            Fault::ServiceLinkDown => cluster.lab.unplug_cable(node, SERVICE_SEGMENT).unwrap(),
             Fault::ServicePathDrops => cluster.lab.block_switch_port(node, SERVICE_SEGMENT).unwrap(),
+            Fault::DefaultRouteLost => {
+                self.test_bed.host(node).remove_route(self.default_route(node)).unwrap()
+            }
+            Fault::DataPathDetached => detach_ebpf_program(self.test_bed.host(node)),
+            Fault::DataPathHung => {
+                let thread = StoppedEngineThread::stop(cluster.node_process(node).pid());
+                self.stopped_engine_threads.insert(node.to_owned(), thread);
+            }
             Fault::DaemonKilled => _ = self.test_bed.cluster.sigkill(node),
             Fault::DaemonHung => cluster.send_signal_to_node(node, Signal::SIGSTOP),
             Fault::ProxyDead => {
@@ -72,7 +82,10 @@ impl ReadinessFixture {
                 }
             }
             Fault::BackendPathDrops => cluster.lab.unblock_switch_port(node, INSIDE_SEGMENT).unwrap(),
+            Fault::ServiceLinkDown => cluster.lab.plug_cable(node, SERVICE_SEGMENT).unwrap(),
             Fault::ServicePathDrops => cluster.lab.unblock_switch_port(node, SERVICE_SEGMENT).unwrap(),
+            Fault::DefaultRouteLost => self.test_bed.host(node).add_route(self.default_route(node)).unwrap(),
+            Fault::DataPathHung => _ = self.stopped_engine_threads.remove(node),
             Fault::DaemonKilled => self.test_bed.cluster.start(node).unwrap(),
             Fault::DaemonHung => cluster.send_signal_to_node(node, Signal::SIGCONT),
             Fault::ProxyDead => {
@@ -83,7 +96,8 @@ impl ReadinessFixture {
             Fault::RoutingDead | Fault::RoutingHung | Fault::SessionDown | Fault::WrongTable => {
                 self.start_bird(node)
             }
-            Fault::ProxyHung
+            Fault::DataPathDetached
+            | Fault::ProxyHung
             | Fault::TableFlushed
             | Fault::HostDeviceDown
             | Fault::HookFails

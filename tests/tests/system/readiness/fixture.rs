@@ -27,8 +27,10 @@ use komainu_lab::topology::{
 };
 use komainu_lab::traffic::http;
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_packet::lane::DataPathKind;
+use komainu_tests::data_path_faults::StoppedEngineThread;
 use komainu_tests::http_service::proxy_pids;
-use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, bird};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, bird, with_data_path};
 
 use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Mode, Scenario};
 use crate::floating_ip::programs::{WILDCARD_ADDRESSES, start_nginx};
@@ -51,6 +53,8 @@ pub const REAL_HAPROXY_WRAPPER_SCRIPT: &str = "#!/bin/sh\nexec /usr/sbin/haproxy
 
 /// A running cluster that serves one HTTP service to a client behind a router.
 pub struct ReadinessFixture {
+    /// This field comes first, so that the threads resume before their daemons are stopped.
+    pub stopped_engine_threads: BTreeMap<String, StoppedEngineThread>,
     pub bird_processes: BTreeMap<String, Process>,
     /// nginx on each balancer, in mode [`Mode::Local`].
     pub tracked_programs: BTreeMap<String, Process>,
@@ -118,8 +122,13 @@ pub fn write_script(path: &Path, text: &str) {
 impl ReadinessFixture {
     /// Starts a site with the default health check settings.
     pub fn start(scenario: Scenario, deadlines: DeadlineStrictness) -> ReadinessFixture {
-        let mut site =
-            ReadinessFixture::new_stopped(scenario.layout, scenario.mode, scenario.family, deadlines);
+        let create =
+            || ReadinessFixture::new_stopped(scenario.layout, scenario.mode, scenario.family, deadlines);
+        let mut site = match scenario.fault {
+            Fault::DataPathHung => with_data_path(DataPathKind::AfPacket, create),
+            Fault::DataPathDetached => with_data_path(DataPathKind::Tc, create),
+            _ => create(),
+        };
         if scenario.fault == Fault::ProxyDead {
             BALANCER_NAMES.into_iter().for_each(|node| site.use_private_sbin(node));
         }
@@ -173,6 +182,7 @@ impl ReadinessFixture {
             |name| Server::start(bed.host(name), name, &[ListenSpec::Http((vip, HTTP_PORT).into())]).unwrap();
         let _vip_servers = INSIDE_BACKEND_NAMES.into_iter().map(serve_vip).collect();
         let mut site = ReadinessFixture {
+            stopped_engine_threads: BTreeMap::new(),
             bird_processes: BTreeMap::new(),
             tracked_programs: BTreeMap::new(),
             _vip_servers,
@@ -348,6 +358,19 @@ impl ReadinessFixture {
         let mut ip = Command::new("ip");
         ip.arg(if self.vip.is_ipv4() { "-4" } else { "-6" }).args(args.split(' '));
         String::from_utf8(self.test_bed.host(host).run_in_namespace(|| ip.output()).unwrap().stdout).unwrap()
+    }
+
+    /// Returns a balancer's default route for the VIP's address family.
+    pub fn default_route(&self, node: &str) -> RouteSpec {
+        let is_in_second_rack = node == "lb2" && self.cluster_layout.has_subnet_per_balancer();
+        let addresses =
+            if is_in_second_rack { second_rack_addresses } else { addr::service_segment_addresses };
+        RouteSpec::default_via(addresses(addr::ROUTER_HOST_NUMBER)[usize::from(self.vip.is_ipv6())])
+    }
+
+    /// Returns the number of balancers to which the router sends the VIP's traffic.
+    pub fn count_next_hops_of_router(&self) -> usize {
+        self.run_ip_command("router", &format!("route show {}", self.vip)).matches("via ").count()
     }
 
     /// Returns whether the balancer `node` has a route for the VIP. Only the kernel routing table

@@ -51,7 +51,15 @@ dimension! {
         BackendLinkDown,
         /// The switch port on the backend network keeps its link but drops all frames.
         BackendPathDrops,
+        ServiceLinkDown,
         ServicePathDrops,
+        /// The default route of the scenario's address family is deleted.
+        DefaultRouteLost,
+        /// Another process detaches the eBPF program from the service interface.
+        DataPathDetached,
+        /// Only the engine thread is stopped. The scenario uses the data path `af_packet`, in which
+        /// that thread forwards every frame.
+        DataPathHung,
         DaemonKilled,
         DaemonHung,
         /// HAProxy is killed and cannot be started again.
@@ -111,7 +119,10 @@ impl Fault {
 
     /// Returns whether the affected node repairs the fault itself.
     pub fn heals_itself(self) -> bool {
-        matches!(self, Fault::ProxyHung | Fault::TableFlushed | Fault::HostDeviceDown)
+        matches!(
+            self,
+            Fault::DataPathDetached | Fault::ProxyHung | Fault::TableFlushed | Fault::HostDeviceDown
+        )
     }
 }
 
@@ -166,6 +177,10 @@ impl Scenario {
             // that link fails.
             Fault::BackendLinkDown => self.mode != Mode::Local || self.fault_location != Location::Both,
             Fault::BackendPathDrops => self.mode != Mode::Local,
+            // In mode `dsr`, replies bypass the balancer.
+            Fault::DefaultRouteLost => self.mode != Mode::Dsr,
+            // The kernel delivers the traffic of mode `Local` without the data path.
+            Fault::DataPathDetached | Fault::DataPathHung => self.mode != Mode::Local,
             Fault::TableFlushed => self.layout.uses_bgp(),
             Fault::HostDeviceDown => self.layout.uses_bgp() || self.mode == Mode::Local,
             Fault::HookFails | Fault::HookHung => self.layout == Layout::Cloud,
