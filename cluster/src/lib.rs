@@ -17,7 +17,6 @@ mod handover;
 pub mod lease;
 mod lock;
 mod node_identity;
-pub mod own_ports;
 pub mod ownership;
 pub mod pair;
 pub mod raft;

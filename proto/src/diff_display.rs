@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use crate::network::Network;
-use crate::ports::LocalPort;
 
 /// The longest string, in bytes, that a diff shows in full.
 const MAX_DIFF_STRING_LEN: usize = 200;
@@ -21,7 +20,7 @@ macro_rules! impl_diff_display {
         }
     })+ };
 }
-impl_diff_display!(bool, u16, u32, u64, IpAddr, LocalPort, Network,);
+impl_diff_display!(bool, u16, u32, u64, IpAddr, Network);
 
 impl DiffDisplay for String {
     fn to_diff_text(&self) -> String {

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::diff_display::DiffDisplay;
 use crate::vocabulary::Protocol;
 
 /// A port or an inclusive port range, written as `80`, `10000-20000` or `all`.
@@ -148,6 +149,12 @@ impl TryFrom<String> for LocalPort {
 impl From<LocalPort> for String {
     fn from(port: LocalPort) -> String {
         port.to_string()
+    }
+}
+
+impl DiffDisplay for LocalPort {
+    fn to_diff_text(&self) -> String {
+        self.to_string()
     }
 }
 

@@ -13,8 +13,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
+use super::own_ports::ListenerConnectionFilter;
 use crate::connections::{ConnectionLimit, ConnectionSlot};
-use crate::own_ports::ListenerConnectionFilter;
 
 /// Maximum number of concurrent unauthenticated connections. This is more than the nodes of a
 /// cluster open at once, and a small share of the process's file descriptors.

@@ -18,6 +18,7 @@ mod handle;
 mod heartbeat_thread;
 mod listener;
 mod observation_queue;
+pub mod own_ports;
 mod raft_thread;
 mod server;
 mod settings;

@@ -72,7 +72,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, http::HeaderMap};
 use komainu_admin::api::Context;
-use komainu_cluster::own_ports::ListenerConnectionFilter;
+use komainu_cluster::shell::own_ports::ListenerConnectionFilter;
 use komainu_config::NodeConfig;
 use komainu_system::priority::lower_thread_priority;
 use tokio::runtime::Handle;

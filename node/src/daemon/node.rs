@@ -23,7 +23,7 @@ use komainu_admin::record::HistoryStore;
 use komainu_cluster::api::{NodeIdentity, SelfHealth, SharedDataPath};
 use komainu_cluster::core::Peer;
 use komainu_cluster::encryption::ClusterKey;
-use komainu_cluster::own_ports::ListenerConnectionFilter;
+use komainu_cluster::shell::own_ports::ListenerConnectionFilter;
 use komainu_cluster::shell::{self, ClusterHandle, ClusterNodeSettings, ClusterView};
 use komainu_cluster::store;
 use komainu_config::NodeConfig;

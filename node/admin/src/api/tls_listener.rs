@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use komainu_cluster::connections::{ConnectionLimit, ConnectionSlot};
-use komainu_cluster::own_ports::ListenerConnectionFilter;
 use komainu_cluster::shell::ClusterView;
+use komainu_cluster::shell::own_ports::ListenerConnectionFilter;
 use komainu_config::node::RemoteAdminListenerConfig;
 use rustls::CertificateError;
 use tokio::net::{TcpListener, TcpStream};

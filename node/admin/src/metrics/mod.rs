@@ -39,7 +39,7 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use komainu_cluster::own_ports::ListenerConnectionFilter;
+use komainu_cluster::shell::own_ports::ListenerConnectionFilter;
 use komainu_cluster::shell::{ClusterView, LeaseView};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;

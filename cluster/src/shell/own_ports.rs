@@ -11,7 +11,7 @@ use komainu_proto::domain::{Mode, Protocol};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::shell::ClusterView;
+use super::ClusterView;
 use crate::state::State;
 
 /// Decides which connections the daemon's TCP listeners accept.
