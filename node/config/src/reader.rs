@@ -605,12 +605,21 @@ impl FromToml for String {
     }
 }
 
+/// Returns `advice`, and mentions the quotes if `value` would be a valid `T` without them. Forms and
+/// command lines show this advice too, and their users type no quotes.
+fn advise_on_value<T: std::str::FromStr>(value: &DeValue<'_>, advice: &str) -> String {
+    match value {
+        DeValue::String(text) if text.parse::<T>().is_ok() => format!("{advice}, without quotes"),
+        _ => advice.to_owned(),
+    }
+}
+
 impl FromToml for bool {
     fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
         match value {
             DeValue::Boolean(b) => Some(*b),
             other => {
-                let action = "write true or false, without quotes".to_owned();
+                let action = advise_on_value::<bool>(other, "write true or false");
                 note(field, format_value(other), "the value is neither true nor false".to_owned(), action);
                 None
             }
@@ -622,7 +631,7 @@ macro_rules! integers {
     ($($t:ty),+) => { $(impl FromToml for $t {
         fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
             let DeValue::Integer(integer) = value else {
-                let action = "write the value as a whole number, without quotes".to_owned();
+                let action = advise_on_value::<i64>(value, "write the value as a whole number");
                 note(field, format_value(value), "the value is not a whole number".to_owned(), action);
                 return None;
             };

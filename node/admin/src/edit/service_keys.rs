@@ -303,8 +303,5 @@ fn describe_field_error(service: &Service, mistake: &FieldError) -> String {
     });
     let key = backend_key.as_deref().unwrap_or(field);
     let value = mistake.value.as_ref().map(|value| format!(" = {value}")).unwrap_or_default();
-    // Remove the advice about quotes from the message, because the user typed a plain value and
-    // wrote no TOML.
-    let action = mistake.suggested_fix.replace(", without quotes", "");
-    format!("{key}{value}: {}; {action}", mistake.reason)
+    format!("{key}{value}: {}; {}", mistake.reason, mistake.suggested_fix)
 }

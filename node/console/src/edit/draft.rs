@@ -298,9 +298,7 @@ fn parse_item_table(
                 let problem = Problem { field: mistake.field, reason: mistake.reason, ..Problem::default() };
                 return position.to_field_error(&problem, &Document::default());
             };
-            // Remove the advice about quotes from the message, because the user typed into a form
-            // and wrote no TOML.
-            let action = mistake.suggested_fix.replace(", without quotes", "");
+            let action = mistake.suggested_fix;
             let problem = Problem { field: mistake.field, value, reason: mistake.reason, action };
             position.to_field_error(&problem, &Document::default())
         });
