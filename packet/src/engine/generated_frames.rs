@@ -11,7 +11,7 @@ use super::ports::InterfaceConfigTable;
 use crate::plan::{Encapsulation, Mode};
 use crate::port::Port;
 use crate::tables::Service;
-use crate::wire::ethernet::EtherType;
+use crate::wire::ethernet::{self, EtherType, Mac};
 use crate::wire::{self, NetworkLayer, ip, proto, tcp};
 
 /// Capacity of the transmit queue for generated frames, such as TCP resets. The queue can hold the
@@ -135,16 +135,24 @@ impl GeneratedFrames {
             return None;
         }
         let egress = ports.egress_for_generated_frame(cx.next_hops, to)?;
-        let macs = (egress.mac.unwrap_or_default(), ports.get(egress.port)?.mac);
-        let ethertype = if to.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
+        let header = ethernet_header(egress.mac, ports.get(egress.port)?.mac, to);
         self.frames.push_back(GeneratedFrame {
-            bytes: [&macs.0[..], &macs.1[..], &ethertype.0.to_be_bytes()[..], packet].concat(),
+            bytes: [&header[..], packet].concat(),
             egress_port: egress.port,
             unresolved_next_hop: egress.mac.is_none().then_some(egress.next_hop),
             lease_condition,
         });
         Some(())
     }
+}
+
+/// Returns the Ethernet header for a packet to `address`. An unknown `next_hop` is left zero, and is
+/// filled in when it has been resolved.
+fn ethernet_header(next_hop: Option<Mac>, source: Mac, address: IpAddr) -> [u8; ethernet::HEADER_LEN] {
+    let mut header = [0; ethernet::HEADER_LEN];
+    let ethertype = if address.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
+    ethernet::write_header(&mut header, next_hop.unwrap_or_default(), source, ethertype);
+    header
 }
 
 fn build_frame(
@@ -161,9 +169,7 @@ fn build_frame(
     if dst != path.receiving_host && path.encapsulation.is_none() && egress.next_hop != path.receiving_host {
         return None;
     }
-    let macs = (egress.mac.unwrap_or_default(), interface.mac);
-    let ethertype = if dst.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
-    let mut bytes = [&macs.0[..], &macs.1[..], &ethertype.0.to_be_bytes()[..]].concat();
+    let mut bytes = ethernet_header(egress.mac, interface.mac, dst).to_vec();
     let mut segment = [0; tcp::MIN_HEADER_LEN];
     tcp::SegmentFields { src_port: path.src.port(), dst_port: path.dst.port(), seq, ack, flags }.emit(
         &mut segment,
@@ -179,7 +185,11 @@ fn build_frame(
         buffer.encapsulate(
             &FrameMut::new(&mut bytes),
             &inner,
-            &OuterHeaders { encapsulation, tunnel_endpoints: ends, macs },
+            &OuterHeaders {
+                encapsulation,
+                tunnel_endpoints: ends,
+                macs: (egress.mac.unwrap_or_default(), interface.mac),
+            },
         );
         bytes = buffer.frames().next()?.to_vec();
     }

@@ -8,17 +8,21 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use pnet::packet::Packet;
+use pnet::packet::icmp::echo_reply::EchoReplyPacket;
+use pnet::packet::icmp::echo_request::MutableEchoRequestPacket;
+use pnet::packet::icmp::{IcmpType, IcmpTypes};
+use pnet::packet::icmpv6::Icmpv6Types;
+use pnet::packet::ipv4::Ipv4Packet;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
 use super::outcome::{ElapsedTime, describe_io_error};
 
-const ECHO_REPLY_V4: u8 = 0;
-const ECHO_REQUEST_V4: u8 = 8;
-const ECHO_REQUEST_V6: u8 = 128;
-const ECHO_REPLY_V6: u8 = 129;
-const HEADER_LEN: usize = 8;
+const HEADER_LEN: usize = EchoReplyPacket::minimum_packet_size();
+/// The position of the checksum in the header, in 16-bit words.
+const CHECKSUM_WORD_INDEX: usize = 1;
 /// The length of the random payload that the reply must echo.
 const ECHO_PAYLOAD_LEN: usize = 16;
 /// The maximum size of a reply: an IPv4 header with options, the ICMP header and the payload.
@@ -75,44 +79,38 @@ fn open_icmp_socket(address: IpAddr) -> io::Result<(Socket, bool)> {
     Ok((socket, raw))
 }
 
+/// ICMP and ICMPv6 echo messages have the same layout, and differ only in their type.
 impl Echo {
     fn encode(&self, v6: bool) -> Vec<u8> {
-        let mut packet = vec![if v6 { ECHO_REQUEST_V6 } else { ECHO_REQUEST_V4 }, 0, 0, 0];
-        packet.extend(self.id.to_be_bytes());
-        packet.extend(self.seq.to_be_bytes());
-        packet.extend(self.random_payload);
+        let mut bytes = vec![0; HEADER_LEN + ECHO_PAYLOAD_LEN];
+        let mut request = MutableEchoRequestPacket::new(&mut bytes).expect("the buffer holds the header");
+        request.set_icmp_type(if v6 { IcmpType(Icmpv6Types::EchoRequest.0) } else { IcmpTypes::EchoRequest });
+        request.set_identifier(self.id);
+        request.set_sequence_number(self.seq);
+        request.set_payload(&self.random_payload);
+        // The kernel computes the ICMPv6 checksum, which depends on the source address (RFC 3542
+        // §3.1).
         if !v6 {
-            // The kernel computes the ICMPv6 checksum, which depends on the source address (RFC
-            // 3542 §3.1).
-            let sum = checksum(&packet);
-            packet[2..4].copy_from_slice(&sum.to_be_bytes());
+            request.set_checksum(pnet::util::checksum(request.packet(), CHECKSUM_WORD_INDEX));
         }
-        packet
+        bytes
     }
 
     fn matches_reply(&self, packet: &[u8], v6: bool, raw: bool) -> bool {
         let icmp = if raw && !v6 { without_ip_header(packet) } else { Some(packet) };
-        let Some((header, payload)) = icmp.and_then(|p| p.split_first_chunk::<HEADER_LEN>()) else {
-            return false;
-        };
-        header[0] == if v6 { ECHO_REPLY_V6 } else { ECHO_REPLY_V4 }
-            && (!raw || header[4..6] == self.id.to_be_bytes())
-            && header[6..8] == self.seq.to_be_bytes()
-            && payload == self.random_payload
+        let reply_type = if v6 { IcmpType(Icmpv6Types::EchoReply.0) } else { IcmpTypes::EchoReply };
+        icmp.and_then(EchoReplyPacket::new).is_some_and(|reply| {
+            reply.get_icmp_type() == reply_type
+                && (!raw || reply.get_identifier() == self.id)
+                && reply.get_sequence_number() == self.seq
+                && reply.payload() == self.random_payload
+        })
     }
 }
 
 /// Strips the IP header, which a raw IPv4 socket includes (raw(7)).
 fn without_ip_header(packet: &[u8]) -> Option<&[u8]> {
-    let header_len = usize::from(packet.first()? & 0x0f) * 4;
-    packet.get(header_len..)
-}
-
-/// Computes the Internet checksum (RFC 1071) of an even number of bytes.
-fn checksum(bytes: &[u8]) -> u16 {
-    let sum: u32 = bytes.chunks_exact(2).map(|b| u32::from(u16::from_be_bytes([b[0], b[1]]))).sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    !(((folded & 0xffff) + (folded >> 16)) as u16)
+    packet.get(usize::from(Ipv4Packet::new(packet)?.get_header_length()) * 4..)
 }
 
 #[cfg(test)]
@@ -125,8 +123,8 @@ mod tests {
     #[test]
     fn echo_request_has_a_valid_checksum() {
         let request = SAMPLE_ECHO_REQUEST.encode(false);
-        assert_eq!(&request[..2], &[8, 0]);
-        assert_eq!(checksum(&request), 0);
+        assert_eq!(request[..HEADER_LEN], [8, 0, 0x9e, 0xa4, 1, 2, 3, 4]);
+        assert_eq!(request[HEADER_LEN..], [0xaa; ECHO_PAYLOAD_LEN]);
         assert_eq!(SAMPLE_ECHO_REQUEST.encode(true)[0], 128);
     }
 
@@ -137,7 +135,7 @@ mod tests {
             !SAMPLE_ECHO_REQUEST.matches_reply(&reply, false, false),
             "our own request, seen on loopback"
         );
-        reply[0] = ECHO_REPLY_V4;
+        reply[0] = 0;
         assert!(SAMPLE_ECHO_REQUEST.matches_reply(&reply, false, false));
         let with_header = [&[0x45u8; 20][..], &reply].concat();
         assert!(SAMPLE_ECHO_REQUEST.matches_reply(&with_header, false, true));
