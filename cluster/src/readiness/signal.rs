@@ -30,11 +30,13 @@ pub enum ReadinessSignal {
     Track = 10,
     /// The node can deliver traffic for the group's VIPs to local processes.
     LocalDelivery = 11,
+    /// The node still has the default routes that the replies to clients need.
+    DefaultRoute = 12,
 }
 
 impl ReadinessSignal {
     /// All readiness signals.
-    pub const ALL: [ReadinessSignal; 12] = [
+    pub const ALL: [ReadinessSignal; 13] = [
         ReadinessSignal::Membership,
         ReadinessSignal::DataPath,
         ReadinessSignal::Links,
@@ -47,6 +49,7 @@ impl ReadinessSignal {
         ReadinessSignal::OwnerHook,
         ReadinessSignal::Track,
         ReadinessSignal::LocalDelivery,
+        ReadinessSignal::DefaultRoute,
     ];
 
     /// Returns the name used in JSON and metrics.
@@ -64,6 +67,7 @@ impl ReadinessSignal {
             ReadinessSignal::OwnerHook => "owner_hook",
             ReadinessSignal::Track => "track",
             ReadinessSignal::LocalDelivery => "local_delivery",
+            ReadinessSignal::DefaultRoute => "default_route",
         }
     }
 
@@ -82,6 +86,7 @@ impl ReadinessSignal {
             ReadinessSignal::OwnerHook => "the owner hook fails",
             ReadinessSignal::Track => "a tracked check fails",
             ReadinessSignal::LocalDelivery => "the VIPs cannot be delivered to local programs",
+            ReadinessSignal::DefaultRoute => "the default route has disappeared",
         }
     }
 }

@@ -1,49 +1,27 @@
-//! Notices when the service interface loses a default route. This happens when a DHCP lease ends,
-//! or when the interface is set down and up without restoring its routes. The gateway then still
+//! Finds the services that a lost default route affects. A route is lost when a DHCP lease ends, or
+//! when an interface is set down and up without restoring its routes. The gateway then still
 //! responds, but the balancer cannot send replies to clients in other subnets.
 
 use std::net::IpAddr;
 
-/// The most recent IPv4 and IPv6 default gateways of the service interface.
-#[derive(Debug, Default)]
-pub struct KnownDefaultGateways(Vec<IpAddr>);
+use komainu_cluster::state::{GroupState, State};
+use komainu_packet::lane::SharedPacketDataPath;
+use komainu_proto::domain::Mode;
 
-impl KnownDefaultGateways {
-    /// Records the `current` default gateways, and returns the former gateway of an address family
-    /// that no longer has one. Address families without one of `vips` are ignored.
-    pub fn find_lost_gateway<'a>(
-        &mut self,
-        current: &[IpAddr],
-        mut vips: impl Iterator<Item = &'a IpAddr>,
-    ) -> Option<IpAddr> {
-        self.0.retain(|known| current.iter().all(|gateway| gateway.is_ipv4() != known.is_ipv4()));
-        let lost = match self.0.is_empty() {
-            true => None,
-            false => {
-                vips.find_map(|vip| self.0.iter().find(|known| known.is_ipv4() == vip.is_ipv4())).copied()
-            }
-        };
-        self.0.extend(current);
-        lost
+/// Returns how many of a group's services need an IPv4 or IPv6 default route that this node has lost.
+/// The local programs of a group count as one service.
+pub(crate) fn count_services_without_default_route(
+    state: &State,
+    group: &GroupState,
+    data_path: &SharedPacketDataPath,
+    ipv4: bool,
+) -> u32 {
+    if !data_path.has_lost_default_route(ipv4) {
+        return 0;
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_gateway_is_lost_only_if_it_existed_and_its_address_family_has_a_vip() {
-        let [v4, other_v4, v6]: [IpAddr; 3] =
-            ["192.0.2.1", "192.0.2.2", "2001:db8::1"].map(|text| text.parse().unwrap());
-        let mut known = KnownDefaultGateways::default();
-        let mut lost = |current: &[IpAddr], vips: &[IpAddr]| known.find_lost_gateway(current, vips.iter());
-        assert_eq!(lost(&[], &[v4]), None, "there has never been a default route");
-        assert_eq!(lost(&[v4, v6], &[v4, v6]), None);
-        assert_eq!(lost(&[other_v4, v6], &[v4, v6]), None, "the route was replaced");
-        assert_eq!(lost(&[other_v4], &[v4]), None, "no VIP uses IPv6");
-        assert_eq!(lost(&[other_v4], &[v4, v6]), Some(v6));
-        assert_eq!(lost(&[v6], &[v4, v6]), Some(other_v4));
-        assert_eq!(lost(&[v4, v6], &[v4, v6]), None);
-    }
+    let has_vip = |vips: &[IpAddr]| vips.iter().any(|vip| vip.is_ipv4() == ipv4);
+    let services = state.services.iter().filter(|s| s.group == group.id && has_vip(s.config.addresses()));
+    // In these two modes, the backends reply to the clients directly.
+    let replying = services.filter(|s| !matches!(s.config.mode, Mode::Dsr | Mode::Tunnel)).count() as u32;
+    replying + u32::from(has_vip(&group.config.vips) && group.config.delivers_to_host_stack())
 }

@@ -7,7 +7,7 @@
 //! | [`health_targets`] | derives the health check targets |
 //! | [`flow_sync`] | synchronises tracked connections with the other balancers |
 //! | [`self_health`] | decides whether this node is eligible to own a group |
-//! | [`default_routes`] | notices when the service interface loses a default route |
+//! | `default_routes` | finds the services that a lost default route affects |
 //! | [`owner_faults`] | warns when this node owns a group that it cannot serve |
 //! | [`readiness`] | measures how well this node could serve each group |
 //! | [`pair`] | supports two balancers without a witness |
@@ -21,7 +21,7 @@
 //! | [`networks`] | warns about group addresses that may be unreachable |
 
 pub mod backend_dns;
-pub mod default_routes;
+mod default_routes;
 pub mod flow_sync;
 pub mod health_targets;
 pub mod installer;

@@ -10,8 +10,9 @@ use komainu_packet::lane::{LinkInfo, SharedPacketDataPath};
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Announce, Group};
 
+use crate::default_routes::count_services_without_default_route;
 use crate::planner::same_prefix;
-use crate::self_health::{ConnectivityProbeTarget, GatewayReachability};
+use crate::self_health::GatewayReachability;
 
 /// Returns a warning for each group that this node owns but cannot serve.
 pub fn owner_fault_warnings(
@@ -32,8 +33,16 @@ pub fn owner_fault_warnings(
             if let Some(reason) = forwarding_error.clone() {
                 return Some(Warning::OwnerNotForwarding { group, node, reason });
             }
-            let lost = lost_gateway.as_ref().filter(|lost| depends_on_gateway(&owned.config, lost))?;
-            Some(Warning::OwnerGatewayLost { group, node, reason: lost.describe_failure() })
+            // A routed network may have several routers, and only one of them is probed.
+            let of_gateway = lost_gateway.clone().filter(|_| owned.config.announce != Announce::Route);
+            let reason = of_gateway.or_else(|| {
+                let is_affected = |ipv4: &bool| {
+                    count_services_without_default_route(&view.state, owned, data_path, *ipv4) > 0
+                };
+                let family = if [true, false].into_iter().find(is_affected)? { "IPv4" } else { "IPv6" };
+                Some(format!("its {family} default route has disappeared"))
+            })?;
+            Some(Warning::OwnerGatewayLost { group, node, reason })
         })
         .collect()
 }
@@ -49,19 +58,4 @@ fn find_vip_link_without_carrier<'l>(group: &Group, links: &'l [LinkInfo]) -> Op
     };
     let vips = group.vips.iter().filter(|_| group.announce != Announce::Route);
     vips.filter_map(link_of_vip).find(|link| !link.up)
-}
-
-/// Returns whether the loss of a gateway affects the clients of a group.
-fn depends_on_gateway(group: &Group, lost: &ConnectivityProbeTarget) -> bool {
-    match lost {
-        ConnectivityProbeTarget::FormerDefaultGateway(gateway) => {
-            group.vips.iter().any(|vip| vip.is_ipv4() == gateway.is_ipv4())
-        }
-        // A routed network may have several routers, and only one of them is probed.
-        ConnectivityProbeTarget::ConfiguredGateway(_) | ConnectivityProbeTarget::DefaultGateway(_) => {
-            group.announce != Announce::Route
-        }
-        // The health checks report unreachable backends.
-        ConnectivityProbeTarget::Backends(_) => false,
-    }
 }

@@ -6,7 +6,7 @@
 //!
 //! A link can be up although its switch port leads nowhere, so the node also probes an arbiter. The
 //! arbiter is the gateway in the node file, or else the gateway of the interface's default route,
-//! or else a few backends on the service network. A lost default route counts as a failed probe.
+//! or else a few backends on the service network.
 //!
 //! If the operator did not configure the arbiter, its failure makes the node ineligible only while
 //! another balancer reaches its own arbiter. A router that never replies therefore disqualifies no
@@ -30,7 +30,6 @@ use komainu_proto::domain::{CheckType, Health, HealthCheck};
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use crate::default_routes::KnownDefaultGateways;
 use crate::planner::same_prefix;
 
 /// The interval between link checks. After a cable is pulled, the outage lasts for detection,
@@ -68,8 +67,6 @@ pub enum ConnectivityProbeTarget {
     ConfiguredGateway(IpAddr),
     /// The gateway of the interface's default route.
     DefaultGateway(IpAddr),
-    /// The gateway of a default route that has disappeared. Its check always fails.
-    FormerDefaultGateway(IpAddr),
     /// Backends on the service network, at least one of which must respond.
     Backends(Vec<IpAddr>),
 }
@@ -81,14 +78,8 @@ impl ConnectivityProbeTarget {
         named: Option<IpAddr>,
         lane: &SharedPacketDataPath,
         state: &State,
-        known_gateways: &mut KnownDefaultGateways,
     ) -> Option<ConnectivityProbeTarget> {
-        let gateways = lane.gateways();
-        let vips = state.groups.iter().flat_map(|group| &group.config.vips);
-        if let Some(gateway) = known_gateways.find_lost_gateway(&gateways, vips) {
-            return Some(ConnectivityProbeTarget::FormerDefaultGateway(gateway));
-        }
-        let router = || gateways.first().copied().map(ConnectivityProbeTarget::DefaultGateway);
+        let router = || lane.gateways().first().copied().map(ConnectivityProbeTarget::DefaultGateway);
         named.map(ConnectivityProbeTarget::ConfiguredGateway).or_else(router).or_else(|| {
             let own = lane.links().into_iter().next()?.addresses;
             let near = |address: &IpAddr| {
@@ -121,19 +112,15 @@ impl ConnectivityProbeTarget {
         match self {
             ConnectivityProbeTarget::ConfiguredGateway(one)
             | ConnectivityProbeTarget::DefaultGateway(one) => std::slice::from_ref(one),
-            ConnectivityProbeTarget::FormerDefaultGateway(_) => &[],
             ConnectivityProbeTarget::Backends(all) => all,
         }
     }
 
-    pub(crate) fn describe_failure(&self) -> String {
+    fn describe_failure(&self) -> String {
         match self {
             ConnectivityProbeTarget::ConfiguredGateway(address)
             | ConnectivityProbeTarget::DefaultGateway(address) => {
                 format!("gateway {address} does not respond")
-            }
-            ConnectivityProbeTarget::FormerDefaultGateway(address) => {
-                format!("the default route through {address} has disappeared")
             }
             ConnectivityProbeTarget::Backends(all) => {
                 let all: Vec<String> = all.iter().map(ToString::to_string).collect();
@@ -179,15 +166,15 @@ impl GatewayReachability {
         known.last_check_failed && known.health != Some(Health::Down)
     }
 
-    /// Returns the probe target if it is down although it worked earlier. A gateway that has never
-    /// responded may just ignore the probes.
-    pub(crate) fn lost_gateway(&self) -> Option<ConnectivityProbeTarget> {
+    /// Describes the failure of a gateway that is down although it responded earlier. A gateway that
+    /// has never responded may just ignore the probes.
+    pub(crate) fn lost_gateway(&self) -> Option<String> {
         let status = self.status();
-        let target = status.arbiter.filter(|_| status.health == Some(Health::Down))?;
-        let has_worked = matches!(target, ConnectivityProbeTarget::FormerDefaultGateway(_))
-            || self.last_responsive_target.lock().unwrap_or_else(PoisonError::into_inner).as_ref()
-                == Some(&target);
-        has_worked.then_some(target)
+        let responded = self.last_responsive_target.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let is_lost = status.health == Some(Health::Down) && status.arbiter == responded;
+        // The health checks report unreachable backends.
+        let gateway = responded.filter(|target| !matches!(target, ConnectivityProbeTarget::Backends(_)));
+        gateway.filter(|_| is_lost).map(|gateway| gateway.describe_failure())
     }
 
     fn status(&self) -> ConnectivityProbeStatus {
@@ -240,7 +227,7 @@ impl ConnectivityProbeStatus {
 /// Runs until the future is dropped, and is cancel-safe.
 pub async fn monitor_node_health(
     lane: SharedPacketDataPath,
-    arbiter: impl FnMut() -> Option<ConnectivityProbeTarget>,
+    arbiter: impl Fn() -> Option<ConnectivityProbeTarget>,
     others_reach: impl Fn() -> bool,
     announce_failure: impl Fn() -> Option<String>,
     has_routing_warning: impl Fn() -> bool,
@@ -362,7 +349,7 @@ impl LinkDownHealthCheckSuppressor {
 /// Checks the gateway periodically until the future is dropped.
 async fn check_gateway(
     lane: SharedPacketDataPath,
-    mut arbiter: impl FnMut() -> Option<ConnectivityProbeTarget>,
+    arbiter: impl Fn() -> Option<ConnectivityProbeTarget>,
     reachability: &GatewayReachability,
 ) {
     let mut check = GatewayCheck {
@@ -394,10 +381,7 @@ async fn check_gateway(
             });
             continue;
         }
-        let result = match asked {
-            ConnectivityProbeTarget::FormerDefaultGateway(_) => Err(asked.describe_failure()),
-            _ => check.run(asked.addresses(), &service).await,
-        };
+        let result = check.run(asked.addresses(), &service).await;
         let latest_failed = result.is_err();
         if let Some(health) = counter.record_check_result(!latest_failed) {
             let reason = result.unwrap_or_else(|reason| reason);

@@ -39,7 +39,6 @@ use komainu_packet::vip_routes::{SharedVipRouteDeadline, VipRoutes};
 use komainu_proto::cluster::invitation_server::InvitationServer;
 use komainu_proto::diagnostics::Warning;
 use komainu_runtime::backend_dns::BackendResolver;
-use komainu_runtime::default_routes::KnownDefaultGateways;
 use komainu_runtime::flow_sync::FlowSync;
 use komainu_runtime::health_targets::HealthCheckedServices;
 use komainu_runtime::installer::{
@@ -727,11 +726,8 @@ fn watch_own_health(
                 Instant::now(),
             ));
         };
-        let mut known_gateways = KnownDefaultGateways::default();
-        let arbiter = || {
-            let state = cluster.cluster_view_watch().borrow().state.clone();
-            ConnectivityProbeTarget::select(named, &lane, &state, &mut known_gateways)
-        };
+        let arbiter =
+            || ConnectivityProbeTarget::select(named, &lane, &cluster.cluster_view_watch().borrow().state);
         let watched = self_health::monitor_node_health(
             lane.clone(),
             arbiter,

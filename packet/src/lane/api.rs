@@ -131,6 +131,12 @@ pub trait PacketDataPath: Send + Sync {
         Vec::new()
     }
 
+    /// Returns whether no interface of the data path has an IPv4 or IPv6 default route, although one
+    /// had such a route at an earlier call.
+    fn has_lost_default_route(&self, _ipv4: bool) -> bool {
+        false
+    }
+
     /// Returns the reason why backends and clients on this machine cannot use the data path, or
     /// `None` if they can.
     fn local_traffic_error(&self) -> Option<String> {

@@ -183,6 +183,16 @@ impl Routes {
         v4.chain(v6)
     }
 
+    /// Returns the interface of the preferred IPv4 or IPv6 default route.
+    pub fn default_route_ifindex(&self, ipv4: bool) -> Option<u32> {
+        let family = if ipv4 { &self.v4 } else { &self.v6 };
+        let (_, defaults) = family.by_prefix_len.last().filter(|(len, _)| *len == 0)?;
+        match defaults.get(&0)?.1 {
+            RouteTarget::OnLink { ifindex } | RouteTarget::Gateway { ifindex, .. } => Some(ifindex),
+            RouteTarget::Unreachable => None,
+        }
+    }
+
     /// Returns the gateways of an interface's default routes, preferred gateway first.
     pub fn default_gateways(&self, index: u32) -> Vec<IpAddr> {
         self.default_gateways.iter().filter(|(_, i, _)| *i == index).map(|(.., a)| *a).collect()

@@ -1,5 +1,5 @@
 //! Measures the readiness signals of one VIP group: backends, tracked checks, proxy, owner hook,
-//! routes, network and local delivery.
+//! routes, network, default route and local delivery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use komainu_proto::domain::Announce;
 use super::backends::{BackendReachability, service_reachability};
 use super::tracked::TrackedChecks;
 use super::warnings::FailedTrials;
+use crate::default_routes::count_services_without_default_route;
 use crate::installer::DataPathAdapter;
 use crate::networks::LocalSubnets;
 use crate::owner_hook::OwnerHookProgressTracker;
@@ -25,6 +26,9 @@ const PROXY_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the routing daemon may fail to announce a VIP before the owner counts as not ready.
 /// This covers at least two queries.
 const ROUTE_EXPORT_GRACE_PERIOD: Duration = Duration::from_secs(4);
+/// How long the owner may lack its default route. Restarting a network manager removes the route
+/// for a moment.
+const DEFAULT_ROUTE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How long a new owner may retry a failing owner hook. This covers four attempts.
 const OWNER_HOOK_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -66,6 +70,7 @@ impl ReadinessSignalSources {
             self.measure_backend_reachability(&services),
             self.tracked_checks.count_failing_checks(group),
         ];
+        measurements.extend(self.measure_default_routes(view, group));
         measurements.extend(self.measure_proxy_readiness(view, &services));
         measurements.extend(self.measure_owner_hook_readiness(group, &services));
         if group.config.announce == Announce::Route {
@@ -103,6 +108,17 @@ impl ReadinessSignalSources {
             }
         }
         measured
+    }
+
+    fn measure_default_routes(&self, view: &ClusterView, group: &GroupState) -> Option<ReadinessMeasurement> {
+        let count = |ipv4: bool| {
+            count_services_without_default_route(&view.state, group, self.data_path.data_path(), ipv4)
+        };
+        let affected = count(true) + count(false);
+        (affected > 0).then(|| ReadinessMeasurement {
+            grace_period: DEFAULT_ROUTE_GRACE_PERIOD,
+            ..ReadinessMeasurement::with_failing_services(ReadinessSignal::DefaultRoute, affected)
+        })
     }
 
     fn measure_proxy_readiness(

@@ -178,15 +178,17 @@ impl ProbeSchedule {
     ) {
         // The target may have been removed while the probe was in flight.
         let Some(probe) = self.scheduled_probes.get_mut(spec) else { return };
+        if spec.may_be_blocked && result.is_err() && !probe.history.has_succeeded() {
+            let reason = "no probe has reached the VIP yet, and the cloud network may block the probes";
+            return self.skip_probe(spec, reason, now);
+        }
         probe.in_flight = false;
         probe.skip_reason = None;
         let has_timed_out = result == Err(ProbeFailure::TimedOut);
         probe.history.add_result(result, backend);
         probe.initial_probes_left = probe.initial_probes_left.saturating_sub(1);
         probe.next_probe_at = now
-            + if spec.may_be_blocked && !probe.history.has_succeeded() {
-                FAILURE_RECHECK_INTERVAL
-            } else if has_timed_out {
+            + if has_timed_out {
                 Duration::ZERO
             } else if probe.initial_probes_left > 0 || probe.history.has_unconfirmed_failures() {
                 FAILURE_RECHECK_INTERVAL
@@ -195,7 +197,7 @@ impl ProbeSchedule {
             };
     }
 
-    /// Reschedules a due probe that cannot be sent, and forgets the earlier results for its
+    /// Reschedules a due probe that cannot reach the VIP, and forgets the earlier results for its
     /// address.
     pub fn skip_probe(&mut self, spec: &ProbeSpec, reason: &'static str, now: Instant) {
         let Some(probe) = self.scheduled_probes.get_mut(spec) else { return };
@@ -255,13 +257,6 @@ impl ProbeSchedule {
         };
         if let Some(reason) = self.scheduled_probes.get(spec).and_then(|probe| probe.skip_reason) {
             return ProbeStatus::NotProbed(reason);
-        }
-        let has_succeeded =
-            self.scheduled_probes.get(spec).is_some_and(|probe| probe.history.has_succeeded());
-        if spec.may_be_blocked && !has_succeeded {
-            return ProbeStatus::NotProbed(
-                "no probe has reached the VIP yet, and the cloud network may block the probes",
-            );
         }
         let verdict = self
             .scheduled_probes

@@ -80,6 +80,8 @@ pub struct AfPacketDataPath {
     lease_map_fd: Option<OwnedFd>,
     /// Whether the newest forwarding plan has a group with local delivery.
     needs_local_delivery: AtomicBool,
+    /// Whether an IPv6 default route and an IPv4 default route have been seen, in this order.
+    has_had_default_route: [AtomicBool; 2],
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -169,6 +171,7 @@ impl AfPacketDataPath {
             local_routes: host,
             lease_map_fd,
             needs_local_delivery: AtomicBool::new(false),
+            has_had_default_route: Default::default(),
             thread: Mutex::new(Some(thread)),
         })
     }
@@ -534,6 +537,17 @@ impl PacketDataPath for AfPacketDataPath {
 
     fn gateways(&self) -> Vec<IpAddr> {
         self.netlink.snapshot().default_gateways(&self.config.service_interface)
+    }
+
+    fn has_lost_default_route(&self, ipv4: bool) -> bool {
+        let snapshot = self.netlink.snapshot();
+        let route = snapshot.routes.default_route_ifindex(ipv4);
+        let has_route = self
+            .config
+            .interfaces()
+            .filter_map(|name| snapshot.link(name))
+            .any(|link| Some(link.index) == route);
+        self.has_had_default_route[usize::from(ipv4)].fetch_or(has_route, Ordering::Relaxed) && !has_route
     }
 
     fn stop(&self) {

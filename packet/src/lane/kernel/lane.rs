@@ -214,6 +214,10 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.gateways()
     }
 
+    fn has_lost_default_route(&self, ipv4: bool) -> bool {
+        self.slow_path.has_lost_default_route(ipv4)
+    }
+
     fn stop(&self) {
         self.slow_path.stop();
     }
