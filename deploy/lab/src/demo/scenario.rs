@@ -19,7 +19,7 @@ use crate::topology::{StandardTopology, addr};
 use crate::traffic::http::{RequestCounts, RequestLoop, send_requests};
 use crate::traffic::pinger::Pingers;
 use crate::traffic::server::Server;
-use crate::traffic::stream::{UdpStream, UdpStreamSettings};
+use crate::traffic::stream::{UdpStream, UdpStreamReport, UdpStreamSettings};
 use crate::vip_monitor::VipMonitor;
 
 /// Interval between ARP and neighbour discovery probes for each VIP.
@@ -33,6 +33,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FAILOVER_OUTAGE: Duration = Duration::from_secs(2);
 /// Number of datagrams that a switchover may lose, to allow for scheduling delays.
 const MAX_SWITCHOVER_LOST_DATAGRAMS: u64 = 2;
+/// A stall of the whole machine that lasts this long can let the owner's 80 ms lease expire. The
+/// owner then drops packets, whether or not a switchover is in progress.
+const MIN_HARMFUL_STALL: Duration = Duration::from_millis(40);
+/// The maximum number of switchovers that the demo makes to get a measurement without a stall.
+const MAX_SWITCHOVER_MEASUREMENTS: usize = 4;
 
 const TOPOLOGY_DIAGRAM: &str = "
      client            be1   be2   be3      backends: HTTP and echo
@@ -298,6 +303,29 @@ fn start_udp_stream(cluster: &Cluster) -> Result<UdpStream> {
 
 fn run_switchover(output: &Output, cluster: &Cluster) -> Result<u64> {
     output.print_heading("Planned switchover, while a client sends one UDP datagram per millisecond");
+    let mut report = measure_switchover(output, cluster)?;
+    for _ in 1..MAX_SWITCHOVER_MEASUREMENTS {
+        if report.lost_datagrams() <= MAX_SWITCHOVER_LOST_DATAGRAMS
+            || report.longest_send_pause < MIN_HARMFUL_STALL
+        {
+            break;
+        }
+        let stall_ms = report.longest_send_pause.as_millis() as u64;
+        output.print_event(
+            "machine_stalled",
+            &format!("this machine stalled for {stall_ms} ms, which paused every node; measuring again"),
+            json!({ "stall_ms": stall_ms }),
+        );
+        report = measure_switchover(output, cluster)?;
+    }
+    output.report_failure_unless(
+        report.lost_datagrams() <= MAX_SWITCHOVER_LOST_DATAGRAMS,
+        "the switchover lost datagrams",
+    );
+    Ok(report.lost_datagrams())
+}
+
+fn measure_switchover(output: &Output, cluster: &Cluster) -> Result<UdpStreamReport> {
     let before = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     let stream = start_udp_stream(cluster)?;
     cluster.cli_expect_success("lb1", &["switchover", "web"])?;
@@ -318,11 +346,7 @@ fn run_switchover(output: &Output, cluster: &Cluster) -> Result<u64> {
         ),
         json!({ "from": before, "to": after, "lost": report.lost_datagrams(), "sent": report.sent }),
     );
-    output.report_failure_unless(
-        report.lost_datagrams() <= MAX_SWITCHOVER_LOST_DATAGRAMS,
-        "the switchover lost datagrams",
-    );
-    Ok(report.lost_datagrams())
+    Ok(report)
 }
 
 fn kill_the_owner(output: &Output, cluster: &mut Cluster) -> Result<u64> {

@@ -249,6 +249,9 @@ pub struct UdpStreamReport {
     /// The periods of packet loss in chronological order, including a period that lasts until the
     /// end of the stream.
     pub gaps: Vec<LossGap>,
+    /// The longest time between two sent datagrams. The sender has real-time priority, so a long
+    /// pause means that the whole machine stalled.
+    pub longest_send_pause: Duration,
 }
 
 impl UdpStreamReport {
@@ -259,6 +262,11 @@ impl UdpStreamReport {
             duplicates: state.duplicate_replies,
             per_backend: BTreeMap::new(),
             gaps: Vec::new(),
+            longest_send_pause: state.send_times[..settled]
+                .windows(2)
+                .map(|pair| pair[1] - pair[0])
+                .max()
+                .unwrap_or_default(),
         };
         let mut last: Option<usize> = None;
         let mut gap = |from: Option<usize>, to: usize| {
@@ -338,6 +346,13 @@ mod tests {
         let gaps: Vec<_> = report.gaps.iter().map(|g| (g.duration.as_millis(), g.lost)).collect();
         assert_eq!(gaps, [(3, 2), (2, 1)]);
         assert_eq!(report.per_backend, BTreeMap::from([("be1".into(), 3), ("be2".into(), 1)]));
+    }
+
+    #[test]
+    fn stall_of_the_sender_is_reported_as_its_longest_pause() {
+        let mut state = sample_stream_state(&[1, 1, 1, 1]);
+        state.send_times[2..].iter_mut().for_each(|at| *at += Duration::from_millis(90));
+        assert_eq!(UdpStreamReport::new(&state, 4).longest_send_pause, Duration::from_millis(91));
     }
 
     #[test]
