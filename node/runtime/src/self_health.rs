@@ -37,7 +37,7 @@ use crate::planner::same_prefix;
 /// because the data path keeps the link state in memory.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest pause between link checks on a healthy node. A change notification ends the pause
-/// early. The value must stay below two seconds, because the data path guarantees notifications
+/// early. The value must stay below 1.5 s, because the data path guarantees notifications
 /// only for that long.
 const MAX_LINK_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// The interval between gateway checks. With [`FAILURES_UNTIL_GATEWAY_DOWN`], a dead gateway is detected in 1.5 s.

@@ -113,7 +113,7 @@ pub trait PacketDataPath: Send + Sync {
     /// [`PacketDataPath::check_forwarding_health`] changes. Only the first registered waker is
     /// kept.
     ///
-    /// Returns `false` if such a change may happen without a wake-up in the next two seconds. The
+    /// Returns `false` if such a change may happen without a wake-up in the next 1.5 s. The
     /// caller must then poll.
     fn wake_on_health_change(&self, _waker: &Waker) -> bool {
         false

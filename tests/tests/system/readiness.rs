@@ -55,6 +55,7 @@ macro_rules! covering_subset {
 covering_subset! {
     group_leaves_an_owner_that_cannot_reach_the_backends: Pair Nat Ipv4 BackendPathDrops Owner,
     group_leaves_an_owner_that_has_lost_its_default_route: Witness Http Ipv6 DefaultRouteLost Owner,
+    outage_is_reported_if_no_balancer_has_a_default_route: Pair Nat Ipv4 DefaultRouteLost Both,
     group_leaves_an_owner_whose_data_path_hangs: Pair Dsr Ipv4 DataPathHung Owner,
     outage_is_reported_if_no_balancer_reaches_the_cloud_network: Cloud Http Ipv4 ServicePathDrops Both,
     group_leaves_an_owner_whose_routing_daemon_hangs: RoutedRacks Http Ipv6 RoutingHung Owner,

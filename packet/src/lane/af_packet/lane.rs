@@ -53,8 +53,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The engine thread counts as stuck if it has not started a loop iteration for this long. The
 /// value is several times [`run::MAX_SLEEP`], because the thread may have to wait for a CPU on
-/// a busy machine. It is below 5 s, so that clients are served again within that time.
-const ENGINE_STALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// a busy machine. It leaves time to move the groups, so that clients are served again within 5 s.
+const ENGINE_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an address conflict is reported. Conflicting hosts repeat their claims every few
 /// seconds.

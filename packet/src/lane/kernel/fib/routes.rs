@@ -76,6 +76,9 @@ impl FibWriter {
             };
             routes.insert((network, prefix_len), hop);
         }
+        // The map stores IPv4 routes as IPv4-mapped IPv6 routes. Without this entry, IPv4 packets
+        // would follow the IPv6 default route if there is no IPv4 default route.
+        routes.entry((Ipv4Addr::UNSPECIFIED.into(), 0)).or_insert(Hop::Unknown);
         // Packets to the host's own addresses must be passed to user space. On a directly connected
         // network that happens anyway, because the host has no neighbour entry for itself.
         for &(_, address, _) in
