@@ -4,14 +4,14 @@
 //! Balancers that announce their VIPs as routes may be in separate networks. Each balancer therefore
 //! probes the other proxies' addresses with ARP or neighbour discovery, and leaves the proxies that
 //! do not reply out of its own forwarding plan. In an active/active group it also leaves out the
-//! proxies of the balancers that cannot reach the group's backends.
+//! proxies of the balancers that cannot reach the group's backends or have lost their default route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use komainu_cluster::readiness::ReadinessSignal;
+use komainu_cluster::readiness::{ReadinessSignal, ReadinessSignals};
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{ServiceState, State};
 use komainu_packet::lane::LinkInfo;
@@ -32,17 +32,20 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// A proxy that has replied before counts as unreachable after this many consecutive missed probes.
 /// Excluding a proxy breaks the connections to it, so a short interruption must not be enough.
 const MAX_MISSED_PROBES: u32 = 3;
+/// A proxy connects to the backends and replies to the clients from its own balancer.
+const SIGNALS_THAT_A_PROXY_NEEDS: [ReadinessSignal; 2] =
+    [ReadinessSignal::Backends, ReadinessSignal::DefaultRoute];
 
-/// The proxies that this node must avoid. Either this node cannot reach them, or they cannot reach
-/// the backends.
+/// The proxies that this node must avoid. Either this node cannot reach them, or they cannot serve
+/// the clients.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnreachableProxies {
     /// The ID of this node. It is `None` until an unreachable proxy has been found.
     own_node: Option<NodeId>,
     nodes: BTreeSet<NodeId>,
-    /// Pairs of VIP group and balancer. The balancer's proxy reaches none of the backends of some
-    /// service in that group ([`find_proxies_without_backends`]).
-    proxies_reaching_no_backend: BTreeSet<(GroupId, NodeId)>,
+    /// Pairs of VIP group and balancer. The balancer's proxy cannot serve some service of that
+    /// group ([`find_unready_proxies`]).
+    unready_proxies: BTreeSet<(GroupId, NodeId)>,
 }
 
 impl UnreachableProxies {
@@ -54,8 +57,7 @@ impl UnreachableProxies {
         for service in &mut plan.services {
             let Some(listener) = listeners.get(&service.id) else { continue };
             let address_of = |node: NodeId| listener_proxy_address(listener, node);
-            let of_group =
-                self.proxies_reaching_no_backend.iter().filter(|(group, _)| *group == listener.group);
+            let of_group = self.unready_proxies.iter().filter(|(group, _)| *group == listener.group);
             let nodes = self.nodes.iter().chain(of_group.map(|(_, node)| node));
             let unreachable: Vec<IpAddr> = nodes.map(|node| address_of(*node)).collect();
             let own = address_of(own_node);
@@ -102,30 +104,34 @@ fn listener_proxy_address(listener: &ServiceState, node: NodeId) -> IpAddr {
     internal_proxy_address(node, listener.group, listener.config.vip.is_ipv4())
 }
 
-/// Returns the peers that reach none of a service's backends while another balancer reaches some.
+/// Returns the peers that fail one of [`SIGNALS_THAT_A_PROXY_NEEDS`] while this node passes it.
 /// Only active/active groups are considered. `known` is the result of the previous call.
 ///
 /// Each change moves open connections to another proxy, which breaks them. A known balancer
-/// therefore stays in the result until its backends are certainly reachable again.
-fn find_proxies_without_backends(
+/// therefore stays in the result until it has certainly recovered.
+fn find_unready_proxies(
     view: &ClusterView,
     known: &BTreeSet<(GroupId, NodeId)>,
 ) -> BTreeSet<(GroupId, NodeId)> {
     let me = view.node.id;
     let mut found = BTreeSet::new();
     for group in view.state.groups.iter().filter(|group| group.config.all_active) {
-        if view.failing_readiness_signals(me, group.id).contains(ReadinessSignal::Backends) {
+        let own_failures = view.failing_readiness_signals(me, group.id);
+        let passed: Vec<ReadinessSignal> =
+            SIGNALS_THAT_A_PROXY_NEEDS.into_iter().filter(|signal| !own_failures.contains(*signal)).collect();
+        if passed.is_empty() {
             continue;
         }
+        let is_worse = |failures: ReadinessSignals| passed.iter().any(|signal| failures.contains(*signal));
         for &node in view.state.proxies.iter().filter(|node| **node != me) {
-            let lacks_backends = if known.contains(&(group.id, node)) {
+            let is_unready = if known.contains(&(group.id, node)) {
                 let readiness = view.readiness(node, group.id);
-                readiness.is_none_or(|r| r.unready_signals.contains(ReadinessSignal::Backends))
+                readiness.is_none_or(|r| is_worse(r.unready_signals))
             } else {
                 let failures = view.failing_signals_if_peer_readier(node, group.id);
-                failures.is_some_and(|signals| signals.contains(ReadinessSignal::Backends))
+                failures.is_some_and(is_worse)
             };
-            if lacks_backends {
+            if is_unready {
                 found.insert((group.id, node));
             }
         }
@@ -187,10 +193,9 @@ pub async fn run_proxy_probe_loop(
         let Some(listener) = listeners_of_route_announced_groups(state).next() else { continue };
         let mut excluded = UnreachableProxies::clone(&data_path.unreachable_proxies.load());
         excluded.own_node = Some(me);
-        let proxies_reaching_no_backend =
-            find_proxies_without_backends(&view, &excluded.proxies_reaching_no_backend);
-        if proxies_reaching_no_backend != excluded.proxies_reaching_no_backend {
-            excluded.proxies_reaching_no_backend = proxies_reaching_no_backend;
+        let unready_proxies = find_unready_proxies(&view, &excluded.unready_proxies);
+        if unready_proxies != excluded.unready_proxies {
+            excluded.unready_proxies = unready_proxies;
             install(excluded.clone());
         }
         let peers =
