@@ -284,6 +284,21 @@ fn ebpf_program_is_attached_again_after_another_process_detaches_it() {
 }
 
 #[test]
+fn punt_device_is_brought_up_again_and_its_deletion_is_reported() {
+    let lab = build_lab();
+    let fixture = UdpFixture::start(&lab, DataPathKind::Tc);
+    wait_until("traffic", || fixture.delivers_datagram());
+    run_ip_command(&lab, "lb1", "link set komainu0 down");
+    // Only the engine answers ARP, so the client needs the device to find the VIP again.
+    run_ip_command(&lab, "client", "neighbour flush all");
+    wait_until("traffic after the device was taken down", || fixture.delivers_datagram());
+    run_ip_command(&lab, "lb1", "link del komainu0");
+    wait_until("the deletion to be reported", || {
+        fixture.data_path.check_forwarding_health().is_err_and(|reason| reason.contains("komainu0"))
+    });
+}
+
+#[test]
 fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
     let lab = build_lab();
     let found = lab.host("lb1").run_in_namespace(|| {

@@ -7,6 +7,7 @@ use super::next_hops::NextHopResolver;
 use crate::counters::Counters;
 use crate::engine::Engine;
 use crate::lane::api::DataPathError;
+use crate::netlink::NetworkSnapshot;
 use crate::port::{Port, PortConfig};
 use crate::time::BootTime;
 
@@ -29,6 +30,12 @@ pub trait EbpfFastPath: Send {
     /// Returns a message that explains why the eBPF program cannot run on an interface. The call is
     /// retried later.
     fn update_ports(&mut self, ports: [Option<&PortConfig>; Port::MAX_INTERFACES]) -> Result<(), String>;
+
+    /// Brings the punt devices up again if another program has taken them down.
+    ///
+    /// # Errors
+    /// Returns a message that explains why a device cannot be used.
+    fn repair_punt_devices(&mut self, snapshot: &NetworkSnapshot) -> Result<(), String>;
 
     /// Returns whether another process has detached the eBPF program from an interface.
     /// [`EbpfFastPath::update_ports`] attaches the program again.

@@ -359,6 +359,7 @@ impl EngineThread {
                     self.reattach_fast_path_at = Some(now.plus(REOPEN_INTERVAL));
                 }
             }
+            errors.extend(fast_path.repair_punt_devices(self.next_hops.network_snapshot()).err());
             fast_path.on_next_hops_changed(&self.engine, &self.next_hops, now);
         }
         if changed {

@@ -346,6 +346,10 @@ impl EbpfFastPath for EbpfFastPathManager {
         outcome
     }
 
+    fn repair_punt_devices(&mut self, snapshot: &netlink::NetworkSnapshot) -> Result<(), String> {
+        self.punt_devices.iter_mut().flatten().try_for_each(|device| device.repair(snapshot))
+    }
+
     fn is_detached(&self) -> bool {
         self.attached_programs.iter().flatten().any(|attached| attached.state().is_lost())
     }

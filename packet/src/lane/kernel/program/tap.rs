@@ -11,6 +11,7 @@ use std::ffi::c_int;
 use std::io;
 
 use crate::lane::tun::TunTapDevice;
+use crate::netlink::NetworkSnapshot;
 
 /// The TAP driver's maximum MTU: 65535 minus an Ethernet header. BPF redirects ignore the MTU, but
 /// an operator could mistake a small value for a limit.
@@ -26,7 +27,9 @@ pub struct SlowPathTapDevice {
     pub ifindex: u32,
     /// The interface name.
     pub name: String,
-    _device: TunTapDevice,
+    device: TunTapDevice,
+    /// Whether a netlink snapshot has shown the device as up. Earlier snapshots may predate it.
+    has_been_seen_up: bool,
 }
 
 impl SlowPathTapDevice {
@@ -43,6 +46,33 @@ impl SlowPathTapDevice {
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{}/disable_ipv6", device.name), "1");
         device.set_mtu(PUNT_DEVICE_MTU)?;
         device.bring_up()?;
-        Ok(SlowPathTapDevice { ifindex: device.ifindex, name: device.name.clone(), _device: device })
+        Ok(SlowPathTapDevice {
+            ifindex: device.ifindex,
+            name: device.name.clone(),
+            device,
+            has_been_seen_up: false,
+        })
+    }
+
+    /// Brings the device up again if another program has taken it down.
+    ///
+    /// # Errors
+    /// Returns a message if the device was deleted or cannot be brought up.
+    pub fn repair(&mut self, snapshot: &NetworkSnapshot) -> Result<(), String> {
+        match snapshot.links.iter().find(|link| link.index == self.ifindex) {
+            Some(link) if link.admin_up => self.has_been_seen_up = true,
+            _ if !self.has_been_seen_up => {}
+            Some(_) => {
+                self.device
+                    .bring_up()
+                    .map_err(|e| format!("failed to bring the device {} up: {e}", self.name))?;
+                tracing::warn!(
+                    device = self.name,
+                    "another program took this network device down; komainu brought it up again"
+                );
+            }
+            None => return Err(format!("the device {} was deleted: restart the daemon", self.name)),
+        }
+        Ok(())
     }
 }
