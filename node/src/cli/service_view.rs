@@ -124,6 +124,9 @@ pub async fn print_service_details(client: &mut Client, output: &Output, name: &
             .extend(config.and_then(|config| config.http.as_ref()).map(|http| ("TLS", describe_tls(http))));
         settings.extend(config.and_then(describe_access).map(|access| ("access control", access)));
         settings.extend(config.map(|config| ("health check", describe_check(&config.health))));
+        if !service.answer.is_empty() {
+            settings.push(("VIP probe", service.answer.clone()));
+        }
         text::format_service_with_settings(service, &settings)
     })
 }

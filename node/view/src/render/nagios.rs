@@ -91,7 +91,9 @@ fn performance_data(status: &StatusResponse) -> String {
 /// Shortens `text` to one line without `|`, which would start the performance data.
 fn sanitize_line(text: &str) -> String {
     let plain = |c: char| if c == '|' || c.is_control() { ' ' } else { c };
-    text.chars().take(MAX_MESSAGE_CHARS).map(plain).collect()
+    let ellipsis = text.chars().nth(MAX_MESSAGE_CHARS).map(|_| "...");
+    let kept = MAX_MESSAGE_CHARS - ellipsis.map_or(0, str::len);
+    text.chars().take(kept).map(plain).chain(ellipsis.unwrap_or_default().chars()).collect()
 }
 
 #[cfg(test)]
