@@ -486,6 +486,8 @@ mod tests {
                 readiness: Some(Arc::new(Readiness {
                     config_revision: 1 << 20,
                     unready_groups: owned.iter().map(|o| (o.group, unready)).collect(),
+                    has_ipv4_default_route: true,
+                    has_ipv6_default_route: true,
                 })),
             },
             stepping_down: true,

@@ -53,6 +53,10 @@ pub struct Readiness {
     pub config_revision: u64,
     /// The groups for which the node is not fully ready.
     pub unready_groups: BTreeMap<GroupId, GroupReadiness>,
+    /// Whether an interface of the node's data path has an IPv4 default route.
+    pub has_ipv4_default_route: bool,
+    /// Whether an interface of the node's data path has an IPv6 default route.
+    pub has_ipv6_default_route: bool,
 }
 
 impl Readiness {
@@ -168,6 +172,7 @@ mod tests {
         let readiness = Readiness {
             config_revision: 4,
             unready_groups: BTreeMap::from([(GroupId(1), readiness_with_counts(1, 1))]),
+            ..Readiness::default()
         };
         assert_eq!(readiness.for_group(GroupId(1), 4), Some(readiness_with_counts(1, 1)));
         assert_eq!(readiness.for_group(GroupId(2), 4), Some(readiness_with_counts(0, 0)));

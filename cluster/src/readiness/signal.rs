@@ -30,7 +30,7 @@ pub enum ReadinessSignal {
     Track = 10,
     /// The node can deliver traffic for the group's VIPs to local processes.
     LocalDelivery = 11,
-    /// The node still has the default routes that the replies to clients need.
+    /// The node has the default routes that the replies to clients need.
     DefaultRoute = 12,
 }
 
@@ -86,7 +86,7 @@ impl ReadinessSignal {
             ReadinessSignal::OwnerHook => "the owner hook fails",
             ReadinessSignal::Track => "a tracked check fails",
             ReadinessSignal::LocalDelivery => "the VIPs cannot be delivered to local programs",
-            ReadinessSignal::DefaultRoute => "the default route has disappeared",
+            ReadinessSignal::DefaultRoute => "the default route is missing",
         }
     }
 }

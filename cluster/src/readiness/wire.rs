@@ -11,7 +11,12 @@ const _: () = assert!(MAX_GROUPS <= u64::BITS as usize);
 
 impl Readiness {
     pub(crate) fn to_wire(&self) -> wire::Readiness {
-        let mut w = wire::Readiness { revision: self.config_revision, ..wire::Readiness::default() };
+        let mut w = wire::Readiness {
+            revision: self.config_revision,
+            has_ipv4_default_route: self.has_ipv4_default_route,
+            has_ipv6_default_route: self.has_ipv6_default_route,
+            ..wire::Readiness::default()
+        };
         for (id, group) in self.unready_groups.iter().take(MAX_GROUPS) {
             w.failed_trials |= u64::from(group.failed_last_ownership_attempt) << w.groups.len();
             w.groups.push(id.0);
@@ -41,6 +46,11 @@ impl Readiness {
             };
             Some((GroupId(*id), group))
         });
-        Some(Readiness { config_revision: w.revision, unready_groups: groups.collect::<Option<_>>()? })
+        Some(Readiness {
+            config_revision: w.revision,
+            unready_groups: groups.collect::<Option<_>>()?,
+            has_ipv4_default_route: w.has_ipv4_default_route,
+            has_ipv6_default_route: w.has_ipv6_default_route,
+        })
     }
 }

@@ -109,6 +109,7 @@ impl BackendPaths {
                 let readiness = Readiness {
                     config_revision: state.revision,
                     unready_groups: BTreeMap::from([(TEST_GROUP_ID, group)]),
+                    ..Readiness::default()
                 };
                 process.lease_core.lock().expect("no panic").set_readiness(Arc::new(readiness));
                 w.process_node_outputs(node)?;

@@ -7,7 +7,7 @@
 //! | [`health_targets`] | derives the health check targets |
 //! | [`flow_sync`] | synchronises tracked connections with the other balancers |
 //! | [`self_health`] | decides whether this node is eligible to own a group |
-//! | `default_routes` | finds the services that a lost default route affects |
+//! | `default_routes` | finds the services that a missing default route affects |
 //! | [`owner_faults`] | warns when this node owns a group that it cannot serve |
 //! | [`readiness`] | measures how well this node could serve each group |
 //! | [`pair`] | supports two balancers without a witness |

@@ -131,10 +131,9 @@ pub trait PacketDataPath: Send + Sync {
         Vec::new()
     }
 
-    /// Returns whether no interface of the data path has an IPv4 or IPv6 default route, although one
-    /// had such a route at an earlier call.
-    fn has_lost_default_route(&self, _ipv4: bool) -> bool {
-        false
+    /// Returns whether an interface of the data path has an IPv4 or IPv6 default route.
+    fn default_route(&self, _ipv4: bool) -> DefaultRouteState {
+        DefaultRouteState::NeverSeen
     }
 
     /// Returns the reason why backends and clients on this machine cannot use the data path, or
@@ -246,6 +245,17 @@ pub enum DataPathError {
         /// A description of the problem.
         reason: String,
     },
+}
+
+/// Whether the interfaces of the data path have a default route of one address family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DefaultRouteState {
+    /// An interface has a default route.
+    Present,
+    /// No interface has a default route, but an earlier query found one.
+    Lost,
+    /// No query has found a default route.
+    NeverSeen,
 }
 
 /// State of an interface.

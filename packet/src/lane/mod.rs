@@ -18,8 +18,8 @@ mod unrouted_packets;
 mod virtio_net;
 
 pub use self::api::{
-    DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, MAX_FLOW_UPDATES_PER_BATCH, PacketDataPath,
-    SharedPacketDataPath,
+    DataPathError, DataPathKind, DefaultRouteState, FlowSynchronisation, LinkInfo,
+    MAX_FLOW_UPDATES_PER_BATCH, PacketDataPath, SharedPacketDataPath,
 };
 pub use self::fence::remove_fence;
 pub use self::flow_updates::{FlowUpdateReceiver, WakeCondition};

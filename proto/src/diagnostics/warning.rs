@@ -333,8 +333,7 @@ catalogue! {
         OwnerGatewayLost "owner_gateway_lost" Critical [group] { group: String, node: String, reason: String }
             => format!("Clients in other subnets may get no response from group {group}, because its owner \
                  {node} has lost its gateway: {reason}."),
-            "Check the router, the switch ports and the default routes of all balancers. If you removed the \
-             default route on purpose, restart the daemon.";
+            "Check the router, the switch ports and the default routes of all balancers.";
 
         /// A tracked check is down on the node that serves its group.
         TrackedCheckFailedOnOwner "tracked_check_failed_on_owner" Critical [group, check, node] { group: String, check: String, node: String, reason: String }

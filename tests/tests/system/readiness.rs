@@ -17,6 +17,7 @@ mod failed_trial;
 mod fault;
 mod fixture;
 mod matrix;
+mod standby_faults;
 
 use std::panic::catch_unwind;
 use std::sync::Mutex;

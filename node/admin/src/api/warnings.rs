@@ -223,7 +223,7 @@ fn no_standby_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
             .filter(|member| member.raft_id.is_some() && member.node.role == Role::Balancer);
         let reasons: Vec<String> = balancers
             .filter(|member| member.node.id != owner.node.id)
-            .map(no_standby_reason)
+            .map(|standby| no_standby_reason(standby, owner))
             .collect::<Option<_>>()?;
         (!reasons.is_empty())
             .then(|| Warning::NoStandby { node: member_name_or_id(owner), reason: reasons.join(", ") })
@@ -236,7 +236,11 @@ fn balancer_not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warni
     let balancers = view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer);
     balancers.flat_map(move |member| {
         view.state.groups.iter().filter_map(move |group| {
-            let reason = view.failing_signals_if_peer_readier(member.node.id, group.id)?.to_string();
+            let failing = match view.members.iter().any(|other| lacks_gateway_of(member, other)) {
+                true => view.failing_readiness_signals(member.node.id, group.id),
+                false => view.failing_signals_if_peer_readier(member.node.id, group.id)?,
+            };
+            let reason = failing.to_string();
             Some(Warning::NodeNotReady {
                 node: member_name_or_id(member),
                 group: group.config.name.clone(),
@@ -246,14 +250,22 @@ fn balancer_not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warni
     })
 }
 
-/// Returns the reason why a balancer cannot take over a VIP group. An unreachable gateway alone
-/// does not count as a reason. The balancer can still take over if no other node reaches a gateway.
-fn no_standby_reason(balancer: &MemberView) -> Option<String> {
+/// Returns the reason why a balancer cannot take over a VIP group. An unreachable gateway counts
+/// only if the owner reaches its own. Otherwise the balancer can still take over.
+fn no_standby_reason(balancer: &MemberView, owner: &MemberView) -> Option<String> {
     if !balancer.alive {
         return Some(format!("node {} is unreachable", member_name_or_id(balancer)));
     }
-    let health = balancer.health.as_ref().filter(|health| !health.can_serve())?;
+    let health =
+        balancer.health.as_ref().filter(|health| !health.can_serve() || lacks_gateway_of(balancer, owner))?;
     Some(format!("node {} is ineligible: {}", member_name_or_id(balancer), health.ineligible_reason))
+}
+
+/// Returns whether `balancer` does not reach its gateway while `other` does.
+fn lacks_gateway_of(balancer: &MemberView, other: &MemberView) -> bool {
+    let reaches_gateway =
+        |member: &MemberView| member.health.as_ref().filter(|_| member.alive)?.gateway_reachable;
+    reaches_gateway(balancer) == Some(false) && reaches_gateway(other) == Some(true)
 }
 
 /// Returns a warning for each alert receiver whose latest delivery failed. These warnings trigger

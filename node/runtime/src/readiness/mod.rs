@@ -16,6 +16,7 @@ use komainu_cluster::readiness::{
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::GroupState;
 use komainu_cluster::time::Instant;
+use komainu_packet::lane::DefaultRouteState;
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::GroupId;
@@ -59,8 +60,14 @@ pub async fn run_readiness_reporter(sources: ReadinessSignalSources, cluster: Cl
         let subnets = LocalSubnets::from_links(sources.data_path.data_path().links());
         sources.tracked_checks.update_from_state(&view.state);
         histories.retain(|id, _| view.state.group(*id).is_some());
-        let mut readiness =
-            Readiness { config_revision: view.state.revision, unready_groups: BTreeMap::new() };
+        let has_default_route =
+            |ipv4: bool| sources.data_path.data_path().default_route(ipv4) == DefaultRouteState::Present;
+        let mut readiness = Readiness {
+            config_revision: view.state.revision,
+            unready_groups: BTreeMap::new(),
+            has_ipv4_default_route: has_default_route(true),
+            has_ipv6_default_route: has_default_route(false),
+        };
         let mut warnings = Vec::new();
         for group in &view.state.groups {
             let history = histories.entry(group.id).or_default();

@@ -111,9 +111,8 @@ impl ReadinessSignalSources {
     }
 
     fn measure_default_routes(&self, view: &ClusterView, group: &GroupState) -> Option<ReadinessMeasurement> {
-        let count = |ipv4: bool| {
-            count_services_without_default_route(&view.state, group, self.data_path.data_path(), ipv4)
-        };
+        let count =
+            |ipv4: bool| count_services_without_default_route(view, group, self.data_path.data_path(), ipv4);
         let affected = count(true) + count(false);
         (affected > 0).then(|| ReadinessMeasurement {
             grace_period: DEFAULT_ROUTE_GRACE_PERIOD,

@@ -31,7 +31,9 @@ use crate::counters::Counters;
 use crate::engine::{self, Engine, EngineConfig, FlowCache, FlowImportCounts, FlowRecord, FlowUpdate};
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lane::api::DuplicateKernelForwarding;
-use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
+use crate::lane::api::{
+    DataPathError, DataPathKind, DefaultRouteState, FlowSynchronisation, LinkInfo, PacketDataPath,
+};
 use crate::lane::config::AfPacketConfig;
 use crate::lane::fence::{LeaseMap, LocalVipFence};
 use crate::lane::finding::{PreflightFinding, Severity};
@@ -539,7 +541,7 @@ impl PacketDataPath for AfPacketDataPath {
         self.netlink.snapshot().default_gateways(&self.config.service_interface)
     }
 
-    fn has_lost_default_route(&self, ipv4: bool) -> bool {
+    fn default_route(&self, ipv4: bool) -> DefaultRouteState {
         let snapshot = self.netlink.snapshot();
         let route = snapshot.routes.default_route_ifindex(ipv4);
         let has_route = self
@@ -547,7 +549,14 @@ impl PacketDataPath for AfPacketDataPath {
             .interfaces()
             .filter_map(|name| snapshot.link(name))
             .any(|link| Some(link.index) == route);
-        self.has_had_default_route[usize::from(ipv4)].fetch_or(has_route, Ordering::Relaxed) && !has_route
+        match (
+            has_route,
+            self.has_had_default_route[usize::from(ipv4)].fetch_or(has_route, Ordering::Relaxed),
+        ) {
+            (true, _) => DefaultRouteState::Present,
+            (false, true) => DefaultRouteState::Lost,
+            (false, false) => DefaultRouteState::NeverSeen,
+        }
     }
 
     fn stop(&self) {

@@ -19,8 +19,8 @@ use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lane::af_packet::lane::{AfPacketDataPath, EbpfFastPathComponents};
-use crate::lane::api::DuplicateKernelForwarding;
 use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
+use crate::lane::api::{DefaultRouteState, DuplicateKernelForwarding};
 use crate::lane::config::AfPacketConfig;
 use crate::lane::finding::{PreflightFinding, Severity};
 use crate::lane::host::checks::TunnelledHealthCheckRegistry;
@@ -214,8 +214,8 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.gateways()
     }
 
-    fn has_lost_default_route(&self, ipv4: bool) -> bool {
-        self.slow_path.has_lost_default_route(ipv4)
+    fn default_route(&self, ipv4: bool) -> DefaultRouteState {
+        self.slow_path.default_route(ipv4)
     }
 
     fn stop(&self) {
