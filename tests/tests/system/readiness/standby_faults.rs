@@ -29,7 +29,8 @@ fn standby_without_a_gateway_or_default_route_is_reported() {
     site.repair_fault(Fault::ServicePathDrops, &standby);
     wait_on_witness(&site, "the cluster to be healthy", |s| s.health.state == "healthy");
 
-    // The standby starts without the route, so only the owner's route shows that one is needed.
+    // Restart the standby without a default route. It must detect the fault by comparing itself
+    // with the owner, which has a default route.
     site.inject_fault(Fault::DaemonKilled, &standby);
     wait_on_witness(&site, "the standby to be unreachable", |s| s.has_warning("node_unreachable"));
     site.inject_fault(Fault::DefaultRouteLost, &standby);
