@@ -44,6 +44,7 @@
 //! | `leadership` | the leader's own proposals and its followers' progress |
 //! | `transfer`, `disk_latency` | leadership transfer |
 //! | `membership` | admitting, promoting and removing nodes |
+//! | `lost_entries` | a follower whose log lacks entries that it once acknowledged |
 //! | `requests` | client requests that wait for their result |
 //! | `health_states`, `initial_health` | the replicated health states of backends |
 //! | `bootstrap` | bootstrapping a new cluster |
@@ -58,6 +59,7 @@ mod election;
 mod health_states;
 mod initial_health;
 mod leadership;
+mod lost_entries;
 mod membership;
 mod pair_status;
 mod raft_core;

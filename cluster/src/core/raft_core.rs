@@ -16,6 +16,7 @@ use super::campaign::Campaign;
 use super::election::ElectionTimer;
 use super::health_states::{self, HealthStateTracker};
 use super::leadership::Leadership;
+use super::lost_entries;
 use super::membership::Membership;
 use super::pair_status::TwoNodeClusterStatus;
 use super::replica::{Replica, StartError, decode_command};
@@ -246,6 +247,11 @@ impl RaftStateMachine {
             }
             MessageType::MsgRequestVoteResponse if self.replica.pending_writes.has_unpersisted_vote() => {
                 self.campaign.vote_tracker.hold_response(message);
+            }
+            MessageType::MsgHeartbeat
+                if lost_entries::heartbeat_commits_lost_entries(&self.replica, &message) =>
+            {
+                lost_entries::recover_lost_entries(&mut self.replica, &message);
             }
             MessageType::MsgAppend
             | MessageType::MsgAppendResponse

@@ -1,6 +1,7 @@
 //! Tests of machines whose disk is restored from an old snapshot or backup.
 
 use komainu_proto::domain::{GroupId, Role};
+use raft::eraftpb::{Message, MessageType};
 
 use super::World;
 use super::faults;
@@ -44,6 +45,67 @@ fn node_with_restored_disk_rejoins_as_new_voter() {
         assert!(is_cluster_healthy(&w) && w.group_owner(GroupId(1)).is_some(), "node {node}, seed {seed}");
         w.invariant_checker
             .check_no_change_lost(w.node_process(1).unwrap().raft_core.applied_state())
+            .unwrap();
+    }
+}
+
+/// Commits a few changes, and then restarts a follower at once with its disk from before them.
+/// Returns the leader and that follower.
+fn restart_follower_with_old_disk(w: &mut World) -> (u64, u64) {
+    let leader = w.leader().unwrap();
+    let follower = if leader == 2 { 1 } else { 2 };
+    let old = w.machine(follower).disk.clone();
+    for _ in 0..3 {
+        w.submit_config_change(leader, 1).unwrap();
+        w.run_for(100 * MS).unwrap();
+    }
+    w.power_off(follower);
+    w.machine(follower).disk = old;
+    w.start_node(follower).unwrap();
+    (leader, follower)
+}
+
+/// The Raft heartbeat names a commit index beyond the restored log, and arrives before the lease
+/// heartbeat that reveals the restored disk.
+#[test]
+fn early_raft_heartbeat_neither_crashes_a_restored_node_nor_causes_an_election() {
+    let mut w = form_test_cluster(1);
+    let (leader, follower) = restart_follower_with_old_disk(&mut w);
+    let old_id = w.node_process(follower).unwrap().raft_core.raft_id();
+    let sender = &w.node_process(leader).unwrap().raft_core;
+    let term = sender.term();
+    let mut heartbeat = Message {
+        from: sender.raft_id().0,
+        to: old_id.0,
+        term,
+        commit: sender.commit_index(),
+        ..Message::default()
+    };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    let time = w.now;
+    let now = w.machine(follower).now(time);
+    w.machine(follower).process.as_mut().unwrap().raft_core.handle_message(heartbeat, now);
+    w.run_for(3_000 * MS).unwrap();
+    assert_ne!(w.node_process(follower).unwrap().raft_core.raft_id(), old_id);
+    assert!(is_cluster_healthy(&w));
+    assert_eq!(w.node_process(leader).unwrap().raft_core.term(), term);
+}
+
+/// Lease heartbeats do not reveal a restored disk in a cluster with two voters. The node returns so
+/// quickly that the leader has not stepped down.
+#[test]
+fn restored_node_of_a_pair_receives_the_lost_entries_again() {
+    for seed in 0..8 {
+        let mut w = faults::form_cluster(seed, &[Role::Balancer; 2], 1).unwrap();
+        let (_, follower) = restart_follower_with_old_disk(&mut w);
+        w.run_for(3_000 * MS).unwrap();
+        let acknowledged = w.invariant_checker.acknowledged_change_count();
+        w.submit_config_change(w.leader().unwrap(), 1).unwrap();
+        w.run_for(500 * MS).unwrap();
+        assert_eq!(w.invariant_checker.acknowledged_change_count(), acknowledged + 1, "seed {seed}");
+        assert!(w.group_owner(GroupId(1)).is_some(), "seed {seed}");
+        w.invariant_checker
+            .check_no_change_lost(w.node_process(follower).unwrap().raft_core.applied_state())
             .unwrap();
     }
 }
