@@ -17,6 +17,7 @@ pub mod grpc;
 pub mod http_service;
 pub mod https;
 pub mod offline_data_path;
+pub mod open_files;
 pub mod openmetrics;
 pub mod pki;
 pub mod service;

@@ -51,6 +51,7 @@ pub struct TestRunPermit(TestCpuDemand);
 impl TestRunPermit {
     /// Waits until a test may run.
     pub fn acquire(machine: TestCpuDemand) -> TestRunPermit {
+        crate::open_files::raise_open_file_limit();
         let slot_count = test_concurrency_limit();
         let mut tests = lock_scheduler();
         tests.enqueue_test(machine, slot_count);

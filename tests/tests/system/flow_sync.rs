@@ -9,11 +9,14 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
+use komainu_tests::open_files::OpenFileReservation;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 use serde_json::Value;
 
 /// Number of connections per forwarding mode.
 const CONNECTIONS_PER_MODE: usize = 1000;
+/// File descriptors for the connections of all modes, at the client and at the backends.
+const OPEN_FILES: usize = 2 * CONNECTIONS_PER_MODE * FORWARDING_MODE_PORTS.len();
 /// Interval at which each connection exchanges data.
 const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(4);
 /// Time limit for opening all connections on a busy machine.
@@ -106,6 +109,7 @@ fn assert_connections_alive(pools: &[(&str, ConnectionPool)], when: &str) {
 /// This test never changes the backends, so the flow table contains only the connections in mode
 /// `nat`.
 fn thousand_connections_per_mode_survive_a_failover() {
+    let _open_files = OpenFileReservation::acquire(OPEN_FILES);
     let mut bed = TestBed::start(TestCpuDemand::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, true));
     let pools = open_connections(&bed);
     assert_connections_alive(&pools, "before the failover");
@@ -128,6 +132,7 @@ fn thousand_connections_per_mode_survive_a_failover() {
 /// Connections from before the change use the drained backend. For later connections, only the flow
 /// table records the backend.
 fn connections_survive_a_failover_right_after_a_backend_change() {
+    let _open_files = OpenFileReservation::acquire(OPEN_FILES);
     let mut bed = TestBed::start(TestCpuDemand::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, false));
     let pools = open_connections(&bed);
     let owner = bed.wait_for_owner();
@@ -209,6 +214,7 @@ pub fn metric_value(bed: &TestBed, node: &str, series: &str) -> u64 {
 /// bytes per flow.
 #[test]
 fn only_flows_that_hashing_cannot_reproduce_are_synchronised() {
+    let _open_files = OpenFileReservation::acquire(2 * CONNECTIONS_PER_MODE);
     let mut bed = unstarted_test_bed_with_metrics();
     let owner = bed.form_cluster(|lab| {
         let mut document = echo_services_config(lab, true);

@@ -10,11 +10,11 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
+use komainu_tests::open_files::OpenFileReservation;
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{
     LONG_LEASE_AND_ELECTION_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks,
 };
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
 use crate::flow_sync::wait_for_flow_sync;
@@ -274,8 +274,7 @@ fn count_established_sockets(host: &Host, port: u16) -> usize {
 #[test]
 fn ten_thousand_idle_connections_are_reset_at_both_ends() {
     const CLIENT_COUNT: usize = 10_000;
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
+    let _open_files = OpenFileReservation::acquire(CLIENT_COUNT);
     let case = &TEST_SERVICE_CASES[0];
     let mut bed = unstarted_long_lease_test_bed(StandardTopology {
         service_segment_backend_count: 1,
