@@ -13,8 +13,10 @@ endif
 QUICK ?=
 SEEDS ?= 10000
 SEED ?= 1
-# The number of simulated clusters in `make test`. `make sim` runs SEEDS.
+# The number of simulated clusters in `make test-all`. `make sim` runs SEEDS.
 TEST_SEEDS ?= 1000
+# The cargo profile of `make test`. `make test-all` uses `dev` for all tests, so that it builds once.
+TEST_PROFILE ?= quick
 MUTATE ?=
 FUZZ_SECONDS ?= 600
 FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/fuzz_targets/*.rs)))
@@ -66,12 +68,13 @@ image: deb ## build a Debian 13 VM image with the package: target/image/komainu.
 
 test: ## run the unit and property tests and the core system tests (needs root or sudo)
 	@deploy/setup.sh test
-	SEEDS=$(TEST_SEEDS) tests/run.sh core
+	TEST_PROFILE=$(TEST_PROFILE) tests/run.sh core
 
 test-rest: ## run the tests that `make test` leaves out (needs root or sudo)
 	@deploy/setup.sh test
-	tests/run.sh rest
+	TEST_PROFILE=dev SEEDS=$(TEST_SEEDS) tests/run.sh rest
 
+test-all: TEST_PROFILE = dev
 test-all: test test-rest ## run every test
 
 # Skip the tests that select a data path: `make test-all` already runs them on every data path.
@@ -146,8 +149,9 @@ appliance-test: ## set up Debian 12 images in QEMU as documented, then pause, re
 	  $(AS_ROOT) deploy/image/build.sh $$package target/appliance bookworm
 	$(AS_ROOT) target/debug/vm --image target/appliance $(ARGS)
 
-test-fast: setup ## run the tests that need neither root nor the binary
-	cargo test --workspace --exclude komainu-tests
+test-fast: ## run only the unit and property tests of `make test` (needs root or sudo)
+	@deploy/setup.sh test
+	TEST_PROFILE=$(TEST_PROFILE) tests/run.sh unit
 
 upgrade-test: ## test a rolling upgrade under load from each earlier release, and the rollback; builds each release once (needs root or sudo)
 	tests/golden/build.sh && cargo build --workspace --bins --tests && cargo test --workspace --test compat -- --nocapture

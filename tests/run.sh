@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# Runs one of the two parts of the test suite. Together they run every test once.
+# Runs a part of the test suite. `core` and `rest` together run every test once.
 #
+#   tests/run.sh unit    unit and property tests
 #   tests/run.sh core    unit and property tests, and the system tests in tests/core.txt
-#   tests/run.sh rest    all other tests
+#   tests/run.sh rest    all other tests, including the simulator
+#
+# TEST_PROFILE selects the cargo profile. The rest needs the optimised crates of `dev`, the default.
 #
 # Every cargo command selects the whole workspace. A subset would enable different features of the
 # dependencies and compile a third of them twice.
@@ -12,19 +15,24 @@ cd "$(dirname "$0")/.."
 mapfile -t core < <(grep -v '^#' tests/core.txt)
 # Test programs that belong to the core. Any other program belongs to the rest.
 core_programs=(golden surface examples manual)
+cargo_test=(cargo test --workspace --profile "${TEST_PROFILE:-dev}")
 # System tests mostly wait, so they get many threads. tests/src/test_scheduler.rs limits the real load.
-system=(cargo test --workspace --test system -- --test-threads 12 --exact)
+system=("${cargo_test[@]}" --test system -- --test-threads 12 --exact)
+unit=("${cargo_test[@]}" --no-fail-fast --lib "${core_programs[@]/#/--test=}" -- --skip sim::)
 status=0
 
 case "${1:-}" in
+    unit)
+        "${unit[@]}" || status=$?
+        ;;
     core)
-        cargo test --workspace --no-run --lib "${core_programs[@]/#/--test=}" --test system
+        "${cargo_test[@]}" --no-run --lib "${core_programs[@]/#/--test=}" --test system
         listed=$("${system[@]}" --list "${core[@]}" 2>/dev/null | grep -c ': test$' || true)
         if [ "$listed" != "${#core[@]}" ]; then
             echo "run.sh: tests/core.txt names ${#core[@]} tests, but only $listed exist" >&2
             exit 1
         fi
-        cargo test --workspace --no-fail-fast --lib "${core_programs[@]/#/--test=}" || status=$?
+        "${unit[@]}" || status=$?
         "${system[@]}" "${core[@]}" || status=$?
         ;;
     rest)
@@ -33,11 +41,12 @@ case "${1:-}" in
                 jq -r '.packages[].targets[] | select(.kind == ["test"]) | .name' |
                 grep -vxFf <(printf '%s\n' system "${core_programs[@]}")
         )
-        cargo test --workspace --no-fail-fast "${programs[@]/#/--test=}" || status=$?
+        "${cargo_test[@]}" --no-fail-fast --lib -- sim:: || status=$?
+        "${cargo_test[@]}" --no-fail-fast "${programs[@]/#/--test=}" || status=$?
         "${system[@]}" "${core[@]/#/--skip=}" || status=$?
         ;;
     *)
-        echo "usage: tests/run.sh core|rest" >&2
+        echo "usage: tests/run.sh unit|core|rest" >&2
         status=2
         ;;
 esac
