@@ -172,6 +172,7 @@ impl NodeStatus {
                 warnings.extend(neighbours::address_conflict_warnings(&view.state, &claims, BootTime::now()));
             }
             warnings.extend(d.address_move_tracker.warnings(&view));
+            warnings.extend(d.address_move_tracker.outage_warnings(&view));
             warnings.extend(unsynced_standby_warnings(
                 &view,
                 d.data_path_adapter.flow_sync().map(FlowSync::peer_statuses).unwrap_or_default(),

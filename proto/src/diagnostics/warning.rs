@@ -578,9 +578,9 @@ catalogue! {
         TrafficMisdirected "traffic_misdirected" Warning [node, group] { node: String, group: String }
             => format!("Node {node} keeps receiving traffic for group {group} and drops it, because it is \
                  not active for that group."),
-            "Check the router's routes to the VIPs and SNAT addresses. An SNAT address must not be in a \
-             subnet to which only some balancers are attached. If clients share a subnet with the balancers, \
-             disable ICMP redirects on the router (see routed.md).";
+            "Check the router's routes to the VIPs and SNAT addresses, because BGP graceful restart keeps \
+             stale routes. An SNAT address must not be in a subnet to which only some balancers are attached. \
+             If clients share a subnet with the balancers, disable ICMP redirects on the router (see routed.md).";
 
         /// An interface leads to a router, but the node file does not list it.
         UplinkNotListed "uplink_not_listed" Warning [node, interface] { node: String, interface: String, reason: String }
@@ -608,6 +608,12 @@ catalogue! {
             => format!("The addresses of group {group} have not arrived at {node} after {seconds} s: \
                  {reason} (consecutive failures: {failures})."),
             "The owner hook is retried. If it keeps failing, the group moves to another balancer that is ready.";
+
+        /// The owner hook has not moved the addresses yet, and the former owner has failed.
+        AddressesNotDelivered "addresses_not_delivered" Critical [group] { group: String, node: String }
+            => format!("Clients may get no response from group {group}: the owner hook has not moved its \
+                 addresses to {node} yet, and no former owner forwards their traffic."),
+            "Check the other warnings about the owner hook, and the status of the cloud provider.";
 
         /// The periodic run of the owner hook fails.
         OwnerHookUnconfirmed "owner_hook_unconfirmed" Warning [group] { group: String, node: String, reason: String, failures: u64 }

@@ -17,6 +17,7 @@ mod failed_trial;
 mod fault;
 mod fixture;
 mod matrix;
+mod outage_causes;
 mod standby_faults;
 
 use std::panic::catch_unwind;

@@ -182,6 +182,7 @@ fn current_outage_warnings(context: &Context, view: &ClusterView) -> Vec<(Outage
             .chain(of_node)
             .chain(of_tracked_checks)
             .chain(of_routes)
+            .chain(context.address_move_tracker.outage_warnings(view))
             .filter(|warning| warning.severity() == Severity::Critical);
         observed.extend(critical.map(|warning| (OutageDetectionSource::ClusterStateOrProbe, warning)));
     }

@@ -18,9 +18,9 @@ use komainu_packet::plan::Protocol;
 use komainu_proto::admin;
 use komainu_proto::cluster::{
     AnnounceAnswer, AnnounceQuery, BackendCounters, CountersAnswer, CountersQuery, FlowEntry, FlowFollower,
-    FlowsAnswer, FlowsQuery, GroupLease, MovesQuery, NeighboursAnswer, NeighboursQuery, NodeAnswer,
-    NodeQuery, NoticesAnswer, NoticesQuery, RecordAnswer, RecordQuery, ServiceAnswer, TraceAnswer,
-    TraceQuery, TrackedCheckAnswer, node_answer::Answer, node_query::Query,
+    FlowsAnswer, FlowsQuery, GroupLease, NeighboursAnswer, NeighboursQuery, NodeAnswer, NodeQuery,
+    NoticesAnswer, NoticesQuery, RecordAnswer, RecordQuery, ServiceAnswer, TraceAnswer, TraceQuery,
+    TrackedCheckAnswer, node_answer::Answer, node_query::Query,
 };
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
@@ -291,7 +291,7 @@ fn handle_data_path_query(
             Answer::Subnets(super::separate_subnets::subnets_response(&lane.links(), delivery.is_routed()))
         }
         Query::Persistence(query) => Answer::Persistence(counted.stick_table_store().changes_since(&query)),
-        Query::Moves(MovesQuery {}) => match delivery.vip_move_progress_response() {
+        Query::Moves(query) => match delivery.answer_moves_query(&query) {
             Some(moves) => Answer::Moves(moves),
             None => Answer::Refused(
                 "this node has no owner hook (a script that moves the VIPs to \

@@ -45,9 +45,11 @@ impl Outage {
     /// Returns whether the outage concerns a service.
     pub(super) fn affects_service(&self, service: &Service) -> bool {
         match self.code.as_str() {
-            "group_without_owner" | "vip_link_down" | "owner_not_forwarding" | "owner_gateway_lost" => {
-                self.subject == service.group
-            }
+            "group_without_owner"
+            | "vip_link_down"
+            | "owner_not_forwarding"
+            | "owner_gateway_lost"
+            | "addresses_not_delivered" => self.subject == service.group,
             "tracked_check_failed_on_owner" | "vips_not_announced" => {
                 self.subject.split(' ').next() == Some(service.group.as_str())
             }

@@ -32,8 +32,9 @@ pub async fn track_outgoing_vip_moves(path: Arc<DataPathAdapter>, cluster: Clust
         owners.sort_unstable();
         owners.dedup();
         for owner in owners {
-            let answer = query_vip_move_progress(&cluster, owner).await;
             let of_owner = moving.iter().filter(|(_, _, of)| *of == Some(owner));
+            let forwarded_groups = of_owner.clone().map(|(group, ..)| group.0).collect();
+            let answer = query_vip_move_progress(&cluster, owner, MovesQuery { forwarded_groups }).await;
             for (group, epoch, _) in of_owner {
                 if has_vip_move_completed(answer.as_ref(), *group, *epoch) {
                     arrived.insert(*group, *epoch);
@@ -62,8 +63,12 @@ fn groups_moving_to_new_owner(
 
 /// Queries an owner for the progress of its address moves. Returns `None` if the owner is
 /// unreachable.
-pub async fn query_vip_move_progress(cluster: &ClusterHandle, owner: NodeId) -> Option<Answer> {
-    let request = NodeQuery { query: Some(Query::Moves(MovesQuery {})) }.encode_to_vec().into();
+pub async fn query_vip_move_progress(
+    cluster: &ClusterHandle,
+    owner: NodeId,
+    query: MovesQuery,
+) -> Option<Answer> {
+    let request = NodeQuery { query: Some(Query::Moves(query)) }.encode_to_vec().into();
     let answer = tokio::time::timeout(QUERY_TIMEOUT, cluster.query_node(owner, request)).await;
     NodeAnswer::decode(answer.ok()?.ok()?).ok()?.answer
 }

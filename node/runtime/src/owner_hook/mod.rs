@@ -6,6 +6,7 @@
 //! | [`schedule`] | Decides when the hook runs for each group. |
 //! | [`owner`] | Runs the hook while this node holds the lease, and terminates it when the lease ends. |
 //! | [`former_owner`] | Keeps a former owner forwarding until the new owner's hook has confirmed the move. |
+//! | `undelivered` | Detects that neither the owner nor a former owner receives a group's traffic. |
 //!
 //! Leases never wait for a hook. During a move, two nodes may forward for a group, but the network
 //! delivers each packet to only one of them.
@@ -13,18 +14,22 @@
 pub mod former_owner;
 pub mod owner;
 pub mod schedule;
+mod undelivered;
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use komainu_cluster::shell::ClusterView;
 use komainu_config::NodeConfig;
 use komainu_config::node::Fabric;
-use komainu_proto::cluster::{GroupMove, MovesAnswer};
+use komainu_proto::cluster::{GroupMove, MovesAnswer, MovesQuery};
 use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::GroupId;
 use komainu_view::node_names::node_name;
+use tokio::time::Instant;
 
 use schedule::AddressMoveProgress;
+use undelivered::UndeliveredTrafficDetector;
 
 /// The duration after which `status` reports an address move by the owner hook as slow.
 const SLOW_VIP_MOVE_THRESHOLD: Duration = Duration::from_secs(15);
@@ -36,6 +41,7 @@ pub struct OwnerHookProgressTracker {
     is_routed_network: bool,
     has_hook: bool,
     move_progress: Mutex<Vec<AddressMoveProgress>>,
+    undelivered_traffic: Mutex<UndeliveredTrafficDetector>,
 }
 
 impl OwnerHookProgressTracker {
@@ -46,6 +52,7 @@ impl OwnerHookProgressTracker {
             is_routed_network: routed,
             has_hook: config.owner_hook.is_some(),
             move_progress: Mutex::default(),
+            undelivered_traffic: Mutex::default(),
         }
     }
 
@@ -63,7 +70,9 @@ impl OwnerHookProgressTracker {
 
     /// Returns the response to a former owner's query: the progress of the address moves. Returns
     /// `None` if this node has no owner hook.
-    pub fn vip_move_progress_response(&self) -> Option<MovesAnswer> {
+    pub fn answer_moves_query(&self, query: &MovesQuery) -> Option<MovesAnswer> {
+        let forwarded = query.forwarded_groups.iter().copied().map(GroupId);
+        self.undelivered_traffic().record_forwarding_by_former_owner(forwarded, Instant::now());
         let as_sent = |p: &AddressMoveProgress| GroupMove {
             group: p.owned_group.group.0,
             epoch: p.owned_group.ownership_epoch,
@@ -78,7 +87,29 @@ impl OwnerHookProgressTracker {
         self.lock().iter().filter_map(|progress| vip_move_warning(progress, &me)).collect()
     }
 
+    /// Returns a critical warning for each owned group whose traffic no balancer forwards.
+    pub fn outage_warnings(&self, view: &ClusterView) -> Vec<Warning> {
+        // A former owner that runs an older release does not say which groups it forwards.
+        if view.warnings.iter().any(|warning| matches!(warning, Warning::MixedReleases { .. })) {
+            return Vec::new();
+        }
+        let (moves, now) = (self.move_progress(), Instant::now());
+        let detector = self.undelivered_traffic();
+        let undelivered = moves.into_iter().filter(|progress| detector.is_undelivered(progress, now));
+        undelivered
+            .map(|progress| Warning::AddressesNotDelivered {
+                group: progress.owned_group.name,
+                node: view.node.name.clone(),
+            })
+            .collect()
+    }
+
+    fn undelivered_traffic(&self) -> MutexGuard<'_, UndeliveredTrafficDetector> {
+        self.undelivered_traffic.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn set_vip_move_progress(&self, moves: Vec<AddressMoveProgress>) {
+        self.undelivered_traffic().record_confirmed_moves(&moves);
         *self.lock() = moves;
     }
 
@@ -111,9 +142,6 @@ fn vip_move_warning(progress: &AddressMoveProgress, me: &str) -> Option<Warning>
 
 #[cfg(test)]
 mod tests {
-    use komainu_proto::domain::GroupId;
-    use tokio::time::Instant;
-
     use super::schedule::{OwnedGroup, OwnerHookSchedule};
     use super::*;
 

@@ -46,7 +46,7 @@ use komainu_cluster::state::State;
 use komainu_health::probe::{NetworkProber, Outcome};
 use komainu_http::proxy::ProxyStatistics;
 use komainu_packet::lane::SharedPacketDataPath;
-use komainu_proto::cluster::{TraceAnswer, TraceQuery};
+use komainu_proto::cluster::{MovesQuery, TraceAnswer, TraceQuery};
 use komainu_proto::domain::{BackendId, CheckType, HealthCheck, NodeId, ServiceId};
 use komainu_system::host;
 use tokio::task::JoinSet;
@@ -191,7 +191,9 @@ async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -
         let Some(group) = state.groups.iter().find(|g| g.config.vips.contains(&vip)) else { continue };
         let Some(owner) = group.owner else { continue };
         if let Entry::Vacant(place) = answers.entry(owner) {
-            place.insert(former_owner::query_vip_move_progress(&context.cluster, owner).await);
+            place.insert(
+                former_owner::query_vip_move_progress(&context.cluster, owner, MovesQuery::default()).await,
+            );
         }
         if former_owner::has_vip_move_completed(answers[&owner].as_ref(), group.id, group.epoch) {
             here.push((vip, false));
