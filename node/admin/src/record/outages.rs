@@ -1,9 +1,11 @@
 //! The periods in which clients were not served. Each node records the outages that it observes,
 //! which needs no quorum. A report combines the observations of all nodes.
 
+use std::net::IpAddr;
+
 use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, Event, EventKind};
 use komainu_proto::admin::{ClientOutage, Ownership};
-use komainu_proto::diagnostics::EventData;
+use komainu_proto::diagnostics::{EventData, Warning};
 use komainu_proto::domain::Service;
 use serde::{Deserialize, Serialize};
 
@@ -50,15 +52,23 @@ impl Outage {
             | "owner_not_forwarding"
             | "owner_gateway_lost"
             | "addresses_not_delivered" => self.subject == service.group,
-            "tracked_check_failed_on_owner" | "vips_not_announced" => {
-                self.subject.split(' ').next() == Some(service.group.as_str())
-            }
+            "tracked_check_failed_on_owner" => self.subject.split(' ').next() == Some(service.group.as_str()),
+            "vips_not_announced" => self.concerns_address_family_of(&service.group, service.addresses()),
             "no_proxy_available" => service.mode.is_proxied(),
             "vip_not_found" => service.addresses().iter().any(|vip| vip.to_string() == self.subject),
             // All other warnings list the affected services in their `subject`, separated by
             // commas. A service name may be followed by an address.
             _ => self.subject.split(", ").any(|entry| entry.split(' ').next() == Some(&service.name)),
         }
+    }
+
+    /// Returns whether the outage is a `vips_not_announced` for `group` and for the address family
+    /// of one of `vips`.
+    fn concerns_address_family_of(&self, group: &str, vips: &[IpAddr]) -> bool {
+        vips.iter().any(|vip| {
+            let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned();
+            Warning::VipsNotAnnounced { group: group.to_owned(), family }.subject() == self.subject
+        })
     }
 
     /// Ends the outage at the moment when another node took over the VIP group. A node that was cut
@@ -203,6 +213,15 @@ mod tests {
         let periods: Vec<_> =
             owners.iter().map(|o| (o.owner.as_str(), o.from_unix_ms, o.until_unix_ms)).collect();
         assert_eq!(periods, [("lb1", 0, Some(10_000)), ("", 10_000, Some(86_000)), ("lb1", 86_000, None)]);
+    }
+
+    #[test]
+    fn unannounced_ipv6_vips_do_not_affect_an_ipv4_service() {
+        let outage = Outage { subject: "web IPv6".to_owned(), ..Outage::default() };
+        let (ipv4, ipv6) = ("192.0.2.100".parse().unwrap(), "2001:db8::64".parse().unwrap());
+        assert!(outage.concerns_address_family_of("web", &[ipv4, ipv6]));
+        assert!(!outage.concerns_address_family_of("web", &[ipv4]));
+        assert!(!outage.concerns_address_family_of("mail", &[ipv6]));
     }
 
     #[test]

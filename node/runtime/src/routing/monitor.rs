@@ -268,9 +268,9 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
         Ok(sessions) => sessions,
         Err(why) => return fails(why),
     };
+    let down: Vec<&str> =
+        sessions.down_session_names.iter().take(MAX_LISTED_SESSIONS).map(String::as_str).collect();
     if sessions.established_session_names.is_empty() {
-        let down: Vec<&str> =
-            sessions.down_session_names.iter().take(MAX_LISTED_SESSIONS).map(String::as_str).collect();
         return fails(match &down[..] {
             [] => format!("{} has no BGP or OSPF neighbour configured", daemon.name()),
             down => format!("{} has no established session ({})", daemon.name(), down.join("; ")),
@@ -284,8 +284,25 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
         can_announce_by_ip_family: Some((sessions.carries_ipv4_routes, sessions.carries_ipv6_routes)),
         ..RoutingStatus::default()
     };
-    for (group, vip) in missing {
-        status.unannounced_vips.insert((group.id, group.epoch, vip));
+    let has_session = |vip: &IpAddr| {
+        if vip.is_ipv4() { sessions.carries_ipv4_routes } else { sessions.carries_ipv6_routes }
+    };
+    let without_session: Vec<&(&GroupState, IpAddr)> =
+        missing.iter().filter(|(_, vip)| !has_session(vip)).collect();
+    if let Some((_, vip)) = without_session.first() {
+        let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
+        let mut groups: Vec<&str> =
+            without_session.iter().map(|(group, _)| group.config.name.as_str()).collect();
+        groups.dedup();
+        let details = if down.is_empty() { String::new() } else { format!(" ({})", down.join("; ")) };
+        status.warnings.push(Warning::RoutesNotAnnounced {
+            node: me.clone(),
+            groups: groups.join(", "),
+            reason: format!("{} has no established session for {family} routes{details}", daemon.name()),
+        });
+    }
+    status.unannounced_vips = missing.iter().map(|(group, vip)| (group.id, group.epoch, *vip)).collect();
+    for (group, vip) in missing.iter().filter(|(_, vip)| has_session(vip)) {
         status.warnings.push(Warning::VipNotExported {
             node: me.clone(),
             daemon: daemon.name().to_owned(),
