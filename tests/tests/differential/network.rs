@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use komainu_packet::engine::{Port, PortConfig};
+use komainu_packet::lane::kernel::LOOPBACK_NETWORKS;
 use komainu_packet::lane::kernel::abi::Hop;
 use komainu_packet::lane::kernel::maps::BpfMaps;
 use komainu_packet::neighbour::{Mac, NextHop, NextHopLookup};
@@ -87,6 +88,9 @@ pub fn write_next_hops(maps: &BpfMaps) {
                 _ => maps.put_neighbour(Port::Inside, address, mac_for_host(n)).unwrap(),
             }
         }
+    }
+    for (network, len) in LOOPBACK_NETWORKS {
+        put_route(network, len, Hop::None);
     }
     maps.write_route_summary(routes.iter().map(|(key, hop)| (key, hop)));
 }

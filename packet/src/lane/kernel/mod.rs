@@ -29,6 +29,7 @@ pub mod sys;
 
 pub use self::arp_ndp_suppressor::ArpNdpSuppressor;
 pub use self::error::EbpfError;
+pub use self::fib::routes::LOOPBACK_NETWORKS;
 pub use self::lane::EbpfDataPath;
 pub use self::program::attach::XDP_GENERIC_MODE;
 pub use self::program::check::{

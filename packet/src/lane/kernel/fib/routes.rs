@@ -16,6 +16,10 @@ use crate::wire::ethernet::Mac;
 
 /// Maximum number of gateways whose neighbour entries are kept fresh.
 const MAX_GATEWAYS: usize = 64;
+/// The loopback networks with their prefix lengths. A client can forge such a source address. The
+/// engine drops the replies to it, so the eBPF program must not send them to the default gateway.
+pub const LOOPBACK_NETWORKS: [(IpAddr, u8); 2] =
+    [(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8), (IpAddr::V6(Ipv6Addr::LOCALHOST), 128)];
 
 /// The routes and neighbours that have been written to the BPF maps.
 #[derive(Debug)]
@@ -54,41 +58,7 @@ impl FibWriter {
         snapshot: &NetworkSnapshot,
         port_of: impl Fn(u32) -> Option<Port>,
     ) -> io::Result<()> {
-        let known = |index: u32, address: IpAddr| snapshot.neighbours.get(&(index, address)).map(|n| n.mac);
-        let mut routes = HashMap::new();
-        let mut gateways = Vec::new();
-        for (network, prefix_len, via) in snapshot.routes.iter() {
-            let hop = match via {
-                RouteTarget::Unreachable => Hop::None,
-                RouteTarget::OnLink { ifindex: index } => {
-                    port_of(index).map_or(Hop::None, |port| Hop::OnLink { port })
-                }
-                RouteTarget::Gateway { ifindex: index, address } => match port_of(index) {
-                    None => Hop::None,
-                    Some(port) => {
-                        if gateways.len() < MAX_GATEWAYS && !gateways.contains(&address) {
-                            gateways.push(address);
-                        }
-                        let known = known(index, address);
-                        known.map_or(Hop::Unknown, |mac| Hop::Known { port, mac, on_link: false })
-                    }
-                },
-            };
-            routes.insert((network, prefix_len), hop);
-        }
-        // The map stores IPv4 routes as IPv4-mapped IPv6 routes. Without this entry, IPv4 packets
-        // would follow the IPv6 default route if there is no IPv4 default route.
-        routes.entry((Ipv4Addr::UNSPECIFIED.into(), 0)).or_insert(Hop::Unknown);
-        // Packets to the host's own addresses must be passed to user space. On a directly connected
-        // network that happens anyway, because the host has no neighbour entry for itself.
-        for &(_, address, _) in
-            snapshot.addresses.iter().filter(|(_, address, _)| snapshot.is_host_address(*address))
-        {
-            let near = matches!(snapshot.routes.lookup(address), Some(RouteTarget::OnLink { ifindex: index }) if port_of(index).is_some());
-            if !near {
-                routes.insert((address, if address.is_ipv4() { 32 } else { 128 }), Hop::Unknown);
-            }
-        }
+        let (mut routes, gateways) = routes_and_gateways(snapshot, &port_of);
         // With an incomplete table, packets could match a shorter prefix and take the wrong route.
         // If the routes do not fit, write none of them and let the engine find every next hop.
         let room = self.maps.capacities().max_routes as usize;
@@ -174,5 +144,62 @@ impl FibWriter {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the routes that the eBPF program needs for `snapshot`, and the gateways that they use.
+fn routes_and_gateways(
+    snapshot: &NetworkSnapshot,
+    port_of: impl Fn(u32) -> Option<Port>,
+) -> (HashMap<(IpAddr, u8), Hop>, Vec<IpAddr>) {
+    let known = |index: u32, address: IpAddr| snapshot.neighbours.get(&(index, address)).map(|n| n.mac);
+    let mut routes = HashMap::new();
+    let mut gateways = Vec::new();
+    for (network, prefix_len, via) in snapshot.routes.iter() {
+        let hop = match via {
+            RouteTarget::Unreachable => Hop::None,
+            RouteTarget::OnLink { ifindex: index } => {
+                port_of(index).map_or(Hop::None, |port| Hop::OnLink { port })
+            }
+            RouteTarget::Gateway { ifindex: index, address } => match port_of(index) {
+                None => Hop::None,
+                Some(port) => {
+                    if gateways.len() < MAX_GATEWAYS && !gateways.contains(&address) {
+                        gateways.push(address);
+                    }
+                    let known = known(index, address);
+                    known.map_or(Hop::Unknown, |mac| Hop::Known { port, mac, on_link: false })
+                }
+            },
+        };
+        routes.insert((network, prefix_len), hop);
+    }
+    // The map stores IPv4 routes as IPv4-mapped IPv6 routes. Without this entry, IPv4 packets
+    // would follow the IPv6 default route if there is no IPv4 default route.
+    routes.entry((Ipv4Addr::UNSPECIFIED.into(), 0)).or_insert(Hop::Unknown);
+    // Packets to the host's own addresses must be passed to user space. On a directly connected
+    // network that happens anyway, because the host has no neighbour entry for itself.
+    for &(_, address, _) in
+        snapshot.addresses.iter().filter(|(_, address, _)| snapshot.is_host_address(*address))
+    {
+        let near = matches!(snapshot.routes.lookup(address), Some(RouteTarget::OnLink { ifindex: index }) if port_of(index).is_some());
+        if !near {
+            routes.insert((address, if address.is_ipv4() { 32 } else { 128 }), Hop::Unknown);
+        }
+    }
+    routes.extend(LOOPBACK_NETWORKS.map(|network| (network, Hop::None)));
+    (routes, gateways)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_networks_do_not_follow_the_default_route() {
+        let (routes, _) = routes_and_gateways(&NetworkSnapshot::default(), |_| None);
+        for (network, prefix_len) in [("127.0.0.0", 8), ("::1", 128)] {
+            assert_eq!(routes.get(&(network.parse().unwrap(), prefix_len)), Some(&Hop::None), "{network}");
+        }
     }
 }
