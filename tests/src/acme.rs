@@ -6,10 +6,10 @@
 //! runs on, and issues certificates only for validated host names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -30,7 +30,11 @@ use crate::pki::CertificateAuthority;
 
 /// Port on which the ACME server listens.
 const ACME_SERVER_PORT: u16 = 14_000;
-/// Timeout for fetching an `http-01` challenge response.
+/// How long the server keeps trying to reach a host that does not respond. On a busy machine, the
+/// owner can take several seconds to install its first forwarding tables. The value is below the
+/// timeout of the ACME client's requests.
+const CHALLENGE_CONNECT_PERIOD: Duration = Duration::from_secs(10);
+/// Timeout for one connection attempt, and for reading an `http-01` challenge response.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The server rejects the nonce of every Nth request, even if the nonce is valid.
 const REQUESTS_PER_NONCE_REJECTION: u64 = 7;
@@ -546,10 +550,23 @@ fn read_http_request(stream: &mut impl Read) -> Option<HttpRequest> {
     Some(HttpRequest { method, path, body })
 }
 
+/// Connects to `at`, and tries again while nothing responds. A refused connection fails at once.
+fn connect_for_challenge(at: SocketAddr) -> std::io::Result<TcpStream> {
+    let deadline = Instant::now() + CHALLENGE_CONNECT_PERIOD;
+    loop {
+        match TcpStream::connect_timeout(&at, CHALLENGE_TIMEOUT) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable)
+                    && Instant::now() < deadline => {}
+            result => return result,
+        }
+    }
+}
+
 /// Fetches the challenge response and returns its body if the status is 200.
 fn fetch_challenge_response(at: SocketAddr, record: &Challenge) -> Result<String, String> {
     let failed = |error: std::io::Error| format!("fetching from {at}: {error}");
-    let mut stream = TcpStream::connect_timeout(&at, CHALLENGE_TIMEOUT).map_err(failed)?;
+    let mut stream = connect_for_challenge(at).map_err(failed)?;
     stream.set_read_timeout(Some(CHALLENGE_TIMEOUT)).map_err(failed)?;
     let path = format!("/.well-known/acme-challenge/{}", record.token);
     let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", record.host);
