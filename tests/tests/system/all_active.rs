@@ -35,9 +35,9 @@ const HEALTH_CHECK_PORT: u16 = 8001;
 const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Connect timeout for new connections. It allows for two lost SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of new connections per service that one event may reset. The lab's round-trip
-/// time is shorter than the delay of flow synchronisation, so a route change can reset a connection
-/// whose handshake is in progress (see "Limitations" in `docs/scale.md`).
+/// Maximum number of new connections per service that may be reset when a balancer joins or leaves.
+/// During a transition, a route change can reset a connection whose handshake is in progress. See
+/// "Limitations" in `docs/scale.md`.
 const MAX_INTERRUPTED_HANDSHAKES: u64 = 1;
 
 /// Balancers behind a router, and the clients that connect through them.
@@ -82,9 +82,8 @@ fn cluster_config_with_vips(bed: &TestBed, servers: usize, vips: &[IpAddr]) -> C
 
 impl EcmpFixture {
     /// Starts a cluster with `balancers` active balancers, and prepares a spare balancer that can
-    /// join later. Opens `held` long-lived connections per forwarding mode: half before a backend
-    /// change and half after it.
-    fn start(machine: TestCpuDemand, balancers: u8, held: usize) -> EcmpFixture {
+    /// join later.
+    fn start_cluster(machine: TestCpuDemand, balancers: u8) -> EcmpFixture {
         let sizes = StandardTopology {
             service_segment_backend_count: 4,
             inside_segment_backend_count: 4,
@@ -137,13 +136,20 @@ impl EcmpFixture {
         bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.cluster.apply_config("lb1", &config_with_backend_count(&bed, 3)).unwrap();
         bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-        let mut site = EcmpFixture {
+        let site = EcmpFixture {
             test_bed: bed,
             bird_processes: birds,
             connection_pools: Vec::new(),
             _servers: servers,
         };
         site.wait_for_active_balancers(balancers.into());
+        site
+    }
+
+    /// Starts a cluster, and opens `held` long-lived connections per forwarding mode: half before a
+    /// backend change and half after it.
+    fn start(machine: TestCpuDemand, balancers: u8, held: usize) -> EcmpFixture {
+        let mut site = EcmpFixture::start_cluster(machine, balancers);
         site.open_connections(held / 2);
         // After this change the Maglev tables map some existing connections to a different backend.
         site.test_bed.cluster.apply_config("lb1", &config_with_backend_count(&site.test_bed, 4)).unwrap();
@@ -340,6 +346,36 @@ fn connections_survive_balancers_joining_and_leaving() {
         let other = site.pick_balancer(false);
         assert!(site.test_bed.cluster.terminate(&other, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     });
+}
+
+/// Without a backend change, all balancers select the same backend and need no shared state.
+#[test]
+fn route_changes_fail_no_new_connection_while_the_backends_are_unchanged() {
+    const ROUTE_CHANGE_COUNT: usize = 1000;
+    const ROUTE_CHANGE_INTERVAL: Duration = Duration::from_millis(3);
+    const NEW_CONNECTION_INTERVAL: Duration = Duration::from_millis(5);
+    let site = EcmpFixture::start_cluster(TestCpuDemand::Exclusive, 3);
+    let bed = &site.test_bed;
+    let clients = TEST_SERVICE_SPECS.map(|(service, _, port, _)| {
+        let target = (ROUTED_VIPS[0], port).into();
+        (
+            service,
+            ChurnClient::start(bed.host("far"), target, NEW_CONNECTION_INTERVAL, CONNECT_TIMEOUT).unwrap(),
+        )
+    });
+    let balancers = bed.cluster.running_nodes();
+    for balancer in balancers.iter().cycle().take(ROUTE_CHANGE_COUNT) {
+        let (vip, next_hop) = (ROUTED_VIPS[0], bed.host(balancer).ipv4_address(SERVICE_SEGMENT));
+        // The low metric gives this route precedence over BIRD's route.
+        let arguments = format!("route replace {vip} via {next_hop} metric 1");
+        let replace_route = || Command::new("ip").args(arguments.split(' ')).status().unwrap();
+        assert!(bed.host("router").run_in_namespace(replace_route).success());
+        std::thread::sleep(ROUTE_CHANGE_INTERVAL);
+    }
+    for (service, client) in clients {
+        let report = client.stop_after_pending_connects();
+        assert!(report.failed == 0 && report.opened >= 100, "{service}: {report:?}");
+    }
 }
 
 /// Returns the number in an environment variable, or `otherwise` if it is not set.
