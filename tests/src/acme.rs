@@ -30,9 +30,9 @@ use crate::pki::CertificateAuthority;
 
 /// Port on which the ACME server listens.
 const ACME_SERVER_PORT: u16 = 14_000;
-/// How long the server keeps trying to reach a host that does not respond. On a busy machine, the
-/// owner can take several seconds to install its first forwarding tables. The value is below the
-/// timeout of the ACME client's requests.
+/// How long the server keeps trying to reach a host that does not respond. On a busy machine, a new
+/// VIP can take several seconds to respond. The value is below the timeout of the ACME client's
+/// requests.
 const CHALLENGE_CONNECT_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for one connection attempt, and for reading an `http-01` challenge response.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
