@@ -42,6 +42,7 @@
 //! | `replica`, `disk` | the local log, the state that results from it, and pending writes |
 //! | `campaign`, `election`, `votes` | when to campaign, and which votes to grant |
 //! | `leadership` | the leader's own proposals and its followers' progress |
+//! | `idle` | longer sleeps and fewer Raft heartbeats while the cluster is quiet |
 //! | `transfer`, `disk_latency` | leadership transfer |
 //! | `membership` | admitting, promoting and removing nodes |
 //! | `lost_entries` | a follower whose log lacks entries that it once acknowledged |
@@ -58,6 +59,7 @@ mod disk;
 mod disk_latency;
 mod election;
 mod health_states;
+mod idle;
 mod initial_health;
 mod leadership;
 mod lost_entries;

@@ -15,6 +15,7 @@ use super::bootstrap::{self, BootstrapNodeElection};
 use super::campaign::Campaign;
 use super::election::ElectionTimer;
 use super::health_states::{self, HealthStateTracker};
+use super::idle;
 use super::leadership::Leadership;
 use super::lost_entries;
 use super::membership::Membership;
@@ -326,7 +327,9 @@ impl RaftStateMachine {
     /// ([`crate::lease::Output::WakeRaftThread`]).
     pub fn handle_timeout(&mut self, now: ClockReading) {
         let timing = self.replica.config.timing;
-        let stalled = now.monotonic.duration_since(self.replica.now.monotonic) >= timing.min_election_timeout;
+        // Sleeping while the cluster was quiet is not a stall.
+        let ran_at = self.replica.now.monotonic.max(self.replica.lock_lease_state_machine().last_quiet_at());
+        let stalled = now.monotonic.duration_since(ran_at) >= timing.min_election_timeout;
         self.replica.now = now;
         if stalled {
             // Delay the election, because heartbeats from a leader may still be queued in the
@@ -420,6 +423,10 @@ impl RaftStateMachine {
     /// already locked `lease_core`.
     pub fn next_deadline_with_leases_locked(&self, lease_core: &LeaseStateMachine) -> Instant {
         let replica = &self.replica;
+        if idle::is_idle(replica, lease_core) {
+            let next = idle::idle_deadline(replica, lease_core, self.leadership.next_tick_at);
+            return self.next_timer_at.map_or(next, |due| next.min(due));
+        }
         let next = if self.is_leader() {
             self.leadership.next_tick_at
         } else {
@@ -761,11 +768,15 @@ impl RaftStateMachine {
         self.replica.fail_with_unknown_outcome(lost);
     }
 
-    /// Runs the leader's periodic work once per heartbeat interval, and steps down if the quorum is
-    /// lost.
+    /// Runs the leader's periodic work once per heartbeat interval, or less often while it is idle.
+    /// Steps down if the quorum is lost.
     fn run_leader_tick(&mut self) {
         let (now, timing) = (self.replica.now.monotonic, self.replica.config.timing);
-        if now >= self.leadership.next_tick_at {
+        let tick_at = match idle::is_idle(&self.replica, &self.replica.lock_lease_state_machine()) {
+            true => idle::idle_tick_at(self.leadership.next_tick_at),
+            false => self.leadership.next_tick_at,
+        };
+        if now >= tick_at {
             self.leadership.mark_active_peers(&mut self.replica);
             // Advance the Raft clock by only one tick, even if this call is late, so that a stall
             // does not look like lost heartbeats.

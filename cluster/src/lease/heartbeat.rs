@@ -110,6 +110,12 @@ pub struct Heartbeat {
     pub receiver_process_and_store_ids: Option<ReceiverProcessAndStoreIds>,
     /// Whether the sender forwards for `all_active` groups.
     pub is_forwarding_active_active: bool,
+    /// A follower sets this to agree to fewer heartbeats. The leader sets it while all members agree
+    /// and have acknowledged its previous heartbeat.
+    pub is_settled: bool,
+    /// The arrival time, on the sender's clock, of the heartbeat that `leader_contact_deadline` names.
+    /// A quiet leader sends no replies, so its followers need this to compare the two clocks.
+    pub contact_stamp_received_at: Option<Instant>,
 }
 
 /// The acknowledgement of a leader's heartbeat.
@@ -301,6 +307,8 @@ impl Heartbeat {
                 removed: k.is_removed,
             }),
             active: self.is_forwarding_active_active,
+            settled: self.is_settled,
+            stamp_arrival_ns: self.contact_stamp_received_at.map_or(0, |at| at.0),
         }
     }
 
@@ -398,6 +406,8 @@ impl Heartbeat {
                 is_removed: k.removed,
             }),
             is_forwarding_active_active: w.active,
+            is_settled: w.settled,
+            contact_stamp_received_at: (w.stamp_arrival_ns != 0).then_some(Instant(w.stamp_arrival_ns)),
         })
     }
 }
@@ -520,6 +530,8 @@ mod tests {
                 is_removed: true,
             }),
             is_forwarding_active_active: true,
+            is_settled: true,
+            contact_stamp_received_at: Some(Instant(u64::MAX)),
             health_check_results: (0..observations)
                 .map(|i| HealthObservation {
                     backend: BackendId(i as u32),

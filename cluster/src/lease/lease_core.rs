@@ -23,6 +23,7 @@ use super::limits::{acknowledgement_timeout, peer_unreachable_timeout};
 use super::liveness::Liveness;
 use super::local_node::LocalNode;
 use super::output::{Outbox, Output};
+use super::pacing::{FIRST_FORMAT_WITH_PACING, Pace, Pacing};
 use super::pause::PauseDetector;
 use super::peer_timing::PeerTimings;
 use super::peers::{Peer, PeerTable, PeerView};
@@ -69,6 +70,7 @@ pub struct LeaseStateMachine {
     /// Whether an incoming message has already woken the Raft thread during this heartbeat
     /// interval. Such a wake-up makes the thread run its timers.
     raft_thread_was_woken: bool,
+    pacing: Pacing,
     follower_state: FollowerState,
     leader_state: Option<LeaderState>,
     /// The voters in the Raft configuration that this node has applied.
@@ -108,6 +110,7 @@ impl LeaseStateMachine {
             now,
             next_heartbeat_at: now,
             raft_thread_was_woken: false,
+            pacing: Pacing::new(timing, now),
             follower_state: FollowerState::new(term, now),
             leader_state: None,
             voters: Vec::new(),
@@ -144,13 +147,18 @@ impl LeaseStateMachine {
         now: Instant,
     ) -> Result<(), HeartbeatIgnoreReason> {
         self.advance_clock(now);
-        self.process_heartbeat(source, beat)
+        let result = self.process_heartbeat(source, beat);
+        if result.is_err_and(|reason| reason != HeartbeatIgnoreReason::Outdated) {
+            self.record_disturbance();
+        }
+        result
     }
 
     /// Schedules any heartbeats that are due and renews the leases.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.advance_clock(now);
         if self.now >= self.next_heartbeat_at {
+            self.update_pace();
             self.peers.schedule_heartbeats();
             self.peer_timings.forget_unreachable_peers(self.now);
             // Skip heartbeats that were missed during a stall instead of sending them in a burst.
@@ -161,9 +169,14 @@ impl LeaseStateMachine {
             // Wake the Raft thread once per heartbeat interval, because no event signals that a
             // peer has become unreachable. A follower skips the wake-up if its Raft thread was
             // already woken and voting is barred until the next interval. Such a follower could
-            // neither start an election nor enter standalone mode.
+            // neither start an election nor enter standalone mode. In a quiet cluster, the first late
+            // heartbeat restores these wake-ups.
             let was_woken = std::mem::take(&mut self.raft_thread_was_woken);
-            if !was_woken || self.is_leading() || self.no_vote_period_ends_at() <= self.next_heartbeat_at {
+            if !self.is_quiet()
+                && (!was_woken
+                    || self.is_leading()
+                    || self.no_vote_period_ends_at() <= self.next_heartbeat_at)
+            {
                 self.outbox.wake_raft_thread();
             }
             self.check_liveness();
@@ -209,6 +222,7 @@ impl LeaseStateMachine {
             l.forget_lease_grants_to(instance);
         }
         self.follower_state.handle_leader_death(instance, notice.granted_leases_expire_at, self.now);
+        self.record_disturbance();
         self.outbox.wake_raft_thread();
         received == Some(instance)
     }
@@ -406,7 +420,7 @@ impl LeaseStateMachine {
         self.peer_timings.record_earlier_promise(duration);
     }
 
-    /// Makes this node treat timing settings as the release with this replication format does.
+    /// Makes this node treat timing settings and the pace as the release with this replication format does.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn simulate_release_with_format(&mut self, format: u8) {
         self.peer_timings.own_format = format;
@@ -580,6 +594,7 @@ impl LeaseStateMachine {
         }
         if term > self.follower_state.min_accepted_term {
             self.follower_state.min_accepted_term = term;
+            self.record_disturbance();
             self.peers.clear_acknowledgements();
         }
     }
@@ -604,6 +619,7 @@ impl LeaseStateMachine {
         self.advance_clock(now);
         self.reject_leaders_below_term(term);
         self.leader_state = Some(LeaderState::new(term, self.now, voters));
+        self.record_disturbance();
         self.follower_state.last_election_term = term;
         self.follower_state.leader = None;
         self.peers.schedule_heartbeats();
@@ -630,6 +646,7 @@ impl LeaseStateMachine {
         if let Some(l) = self.leader_state.take() {
             self.follower_state.own_lease_expires_at =
                 self.follower_state.own_lease_expires_at.max(l.lease_expires_at);
+            self.record_disturbance();
             self.outbox.wake_raft_thread();
         }
     }
@@ -932,9 +949,14 @@ impl LeaseStateMachine {
 
     /// Returns the readiness that this node or a peer has reported most recently.
     pub(crate) fn readiness_of(&self, node: NodeId) -> Option<&Readiness> {
+        self.health_of(node)?.readiness.as_deref()
+    }
+
+    /// Returns the health that this node or a peer has reported most recently.
+    pub(crate) fn health_of(&self, node: NodeId) -> Option<&SelfHealth> {
         match node == self.local_node.identity.id {
-            true => self.liveness.health().readiness.as_deref(),
-            false => self.peers.last_heartbeat(node)?.heartbeat.health.readiness.as_deref(),
+            true => Some(self.liveness.health()),
+            false => Some(&self.peers.last_heartbeat(node)?.heartbeat.health),
         }
     }
 
@@ -1050,8 +1072,11 @@ impl LeaseStateMachine {
         }
         self.rejected_peers.clear_cluster_id_mismatch(node);
         let is_timing_accepted = self.peer_timings.accept_timing_of(&beat, self.now);
-        self.next_heartbeat_at =
-            self.next_heartbeat_at.min(self.now.saturating_add(self.peer_timings.heartbeat_interval()));
+        if !self.peer_timings.are_all_equal() {
+            self.record_disturbance();
+            self.next_heartbeat_at =
+                self.next_heartbeat_at.min(self.now.saturating_add(self.peer_timings.heartbeat_interval()));
+        }
         // First check whether this machine was paused. The sender's clock can reveal a pause even
         // if the sender has a diverged Raft log or an old term.
         let process = (self.local_node.instance_id, self.follower_state.started_at);
@@ -1090,7 +1115,7 @@ impl LeaseStateMachine {
         let (term, sent, instance, echo) = (beat.term, beat.sent_at, beat.instance_id, beat.ack);
         let (contact, grants, releases) =
             (beat.leader_contact_deadline, beat.lease_grants.clone(), beat.lease_release_requests.clone());
-        let (applied, held) = (beat.applied_index, beat.held_leases.clone());
+        let (applied, held, is_settled) = (beat.applied_index, beat.held_leases.clone(), beat.is_settled);
         if !peer.accept_heartbeat(beat, self.now, peer_unreachable_timeout(&self.timing)) {
             return Err(HeartbeatIgnoreReason::Outdated);
         }
@@ -1126,6 +1151,12 @@ impl LeaseStateMachine {
             }
             self.peers.set_leader_ack(node, HeartbeatAck { instance_id: instance, sent_at: sent, term });
             self.apply_lease_grants(contact, &grants, &releases);
+            if is_settled && !answer {
+                self.follow_quiet_leader(from);
+            }
+        }
+        if !is_settled {
+            self.resume_full_pace();
         }
         // Safety (quorum rule): only acknowledgements for this process and this term extend the
         // leader lease.
@@ -1208,6 +1239,7 @@ impl LeaseStateMachine {
     fn check_identity(&mut self, source: SocketAddr, beat: &Heartbeat) {
         let (node, now) = (beat.from.node(), self.now);
         if self.identity_conflicts.detect_duplicate_sender_process(source, beat, &self.peers, now) {
+            self.record_disturbance();
             if !beat.is_reply {
                 // Tell the duplicate process about the conflict. It receives no other heartbeats,
                 // and its own are ignored.
@@ -1308,8 +1340,16 @@ impl LeaseStateMachine {
             receiver_process_and_store_ids: self.known_process_and_store_ids(to),
             ..self.heartbeat_with_common_fields()
         };
+        if self.pacing.record_own_status(&beat) {
+            self.record_disturbance();
+        }
+        beat.is_settled = if beat.is_leader { self.is_quiet() } else { self.pacing.is_settled(self.now) };
         let is_barred = self.is_barred_from_voting();
         let peer = self.peers.get_mut(to).expect("heartbeats are only scheduled for known peers");
+        if beat.is_settled && beat.leader_contact_deadline.is_some() {
+            beat.contact_stamp_received_at = peer.last_heartbeat.as_ref().map(|h| h.received_at);
+        }
+        peer.last_sent_at = self.now;
         beat.is_reply = !peer.heartbeat_due;
         peer.heartbeat_due = false;
         peer.reply_due = false;
@@ -1393,6 +1433,96 @@ impl LeaseStateMachine {
             store_write_count: self.identity_conflicts.store_write_count(),
             receiver_process_and_store_ids: None,
             is_forwarding_active_active: self.all_active_groups.is_forwarding(),
+            is_settled: false,
+            contact_stamp_received_at: None,
+        }
+    }
+}
+
+/// Changes of the pace. See [`super::pacing`].
+impl LeaseStateMachine {
+    /// Returns whether the cluster is quiet. The Raft thread is woken when this ends.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.pacing.pace != Pace::Full
+    }
+
+    /// Returns the latest time at which the Raft thread had a reason to sleep.
+    pub(crate) fn last_quiet_at(&self) -> Instant {
+        self.pacing.last_quiet_at
+    }
+
+    /// Decides once per heartbeat interval whether the cluster is quiet.
+    fn update_pace(&mut self) {
+        // A node without peers composes no heartbeats, in which a change would be noticed.
+        let has_changed = self.peers.recipients().next().is_none()
+            && self.pacing.record_own_status(&self.heartbeat_with_common_fields());
+        if has_changed || !self.is_undisturbed() {
+            self.record_disturbance();
+        } else if !self.pacing.is_settled(self.now) || self.peers.member_heartbeats().any(|b| !b.is_settled) {
+            self.resume_full_pace();
+        } else {
+            self.pacing.last_quiet_at = self.now;
+            if self.pacing.pace == Pace::Full {
+                self.pacing.pace = Pace::Quiet;
+            }
+        }
+    }
+
+    /// Returns whether heartbeats arrive on time, and nothing is in progress or waits for a decision.
+    fn is_undisturbed(&self) -> bool {
+        let (now, late, own) = (self.now, self.pacing.late_after(), &self.local_node);
+        let is_on_time = match &self.leader_state {
+            Some(l) => {
+                l.may_grant_leases(now)
+                    && l.transfer_target.is_none()
+                    && l.revoked_groups.is_empty()
+                    && self
+                        .voters
+                        .iter()
+                        .all(|id| *id == own.raft_id || l.has_recent_ack_from(*id, now, late))
+            }
+            None => {
+                self.follower_state.leader.is_some_and(|(_, term)| term == self.term())
+                    && self.leader_heartbeat_at().is_some_and(|at| now.duration_since(at) < late)
+            }
+        };
+        is_on_time
+            && self.peer_timings.own_format >= FIRST_FORMAT_WITH_PACING
+            && !own.stepping_down
+            && !self.is_barred_from_voting()
+            && self.unreplicated_check_results().next().is_none()
+            // A node in a grace period needs the full pace, which its peers cannot tell.
+            && (self.pacing.is_serving() || !self.holds_any_lease(now))
+            && self.pacing.is_cluster_complete(&self.peers, &self.voters, (own.raft_id, own.applied_index), now)
+    }
+
+    /// Handles a quiet leader's regular heartbeat, which replaces the timer of a resting node.
+    fn follow_quiet_leader(&mut self, leader: RaftId) {
+        self.pacing.confirm_resting_peers(&mut self.peers, self.now);
+        self.update_pace();
+        if self.is_quiet() && !self.pacing.is_serving() {
+            self.pacing.pace = Pace::Resting;
+            self.next_heartbeat_at = self.now.saturating_add(self.pacing.late_after());
+            Pacing::schedule_resting_heartbeats(&mut self.peers, leader, self.now);
+            self.check_liveness();
+        }
+    }
+
+    fn record_disturbance(&mut self) {
+        self.pacing.record_disturbance(self.now);
+        self.resume_full_pace();
+    }
+
+    fn resume_full_pace(&mut self) {
+        let before = std::mem::replace(&mut self.pacing.pace, Pace::Full);
+        if before == Pace::Resting {
+            self.peers.schedule_heartbeats();
+            // Halfway between the leader's heartbeats, this node's own are of most use.
+            let halfway = self.now.saturating_add(self.timing.heartbeat_interval / 2);
+            self.next_heartbeat_at = self.next_heartbeat_at.min(halfway);
+        }
+        if before != Pace::Full {
+            self.outbox.wake_raft_thread();
         }
     }
 }
@@ -1514,6 +1644,7 @@ impl LeaseStateMachine {
 
     /// Ends all leases because this machine was paused. See [`super::pause`].
     fn end_all_leases(&mut self) {
+        self.record_disturbance();
         if let Some(l) = &mut self.leader_state {
             // Safety (promise rule): leases granted to other nodes run on those nodes' clocks and
             // may still be valid. This node drops its leader lease here, but must not vote before

@@ -4,7 +4,8 @@
 //! # Terms
 //!
 //! - A *heartbeat* ([`Heartbeat`]) is the datagram that every node sends to every other node at a
-//!   fixed interval. It carries its send time on the sender's clock, the *timestamp*.
+//!   fixed interval, or less often in a quiet cluster ([`pacing`]). It carries its send time on the
+//!   sender's clock, the *timestamp*.
 //! - The *leader lease* is the period in which no other Raft leader can be elected.
 //! - A *grant* is the leader's permission for a node to answer for a group until a deadline. The
 //!   node writes that deadline into its data path as the group's *lease*.
@@ -104,6 +105,7 @@
 //! |---|---|
 //! | [`local_node`] | the data about this node that every heartbeat carries |
 //! | [`peers`] | the other nodes and their latest heartbeats |
+//! | [`pacing`] | fewer heartbeats and wake-ups while nothing happens |
 //! | [`follower`] | the leader that this node follows, and this node's promises |
 //! | [`leader`] | the leader lease and the grants made under it |
 //! | [`held_groups`] | the groups that the data path may answer for, and their leases |
@@ -134,6 +136,7 @@ mod limits;
 mod liveness;
 mod local_node;
 mod output;
+mod pacing;
 mod pause;
 mod peer_timing;
 mod peers;

@@ -219,7 +219,11 @@ impl PauseDetector {
             return true;
         }
         let Some(stamp) = answered.into_iter().flatten().max() else { return false };
-        let known = (clock_offset(beat.sent_at, stamp), stamp);
+        // The arrival of the echoed heartbeat gives a closer bound than the sending of the echo.
+        let is_contact_stamp =
+            beat.leader_contact_deadline.is_some_and(|c| c.receiver_heartbeat_sent_at == stamp);
+        let seen_at = beat.contact_stamp_received_at.filter(|_| is_contact_stamp).unwrap_or(beat.sent_at);
+        let known = (clock_offset(seen_at, stamp), stamp);
         if clock
             .offset_upper_bound(now, timing)
             .is_none_or(|bound| add_max_clock_drift(known, now, timing) < bound)

@@ -113,6 +113,11 @@ impl PeerTimings {
         self.started_at.saturating_add(self.longest_earlier_promise).max(self.earlier_quorum_ends_at)
     }
 
+    /// Returns whether all nodes have this node's settings.
+    pub(super) fn are_all_equal(&self) -> bool {
+        self.differing_peers.is_empty()
+    }
+
     /// Returns the interval at which this node sends heartbeats.
     pub(super) fn heartbeat_interval(&self) -> Duration {
         self.all().map(|timing| timing.heartbeat_interval).fold(Duration::MAX, Duration::min)

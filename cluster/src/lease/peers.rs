@@ -79,6 +79,8 @@ pub(super) struct Peer {
     pub(super) ack_to_send: Option<HeartbeatAck>,
     pub(super) heartbeat_due: bool,
     pub(super) reply_due: bool,
+    /// When this node last sent a heartbeat to the peer.
+    pub(super) last_sent_at: Instant,
     /// The last deadline that this leader sent to the peer, on the local clock. The peer counts as
     /// in contact with the leader until then. Only a leader uses this field.
     pub(super) last_sent_leader_contact_deadline: Instant,
@@ -98,6 +100,9 @@ pub(super) struct Peer {
 pub(super) struct ReceivedHeartbeat {
     pub(super) heartbeat: Heartbeat,
     pub(super) received_at: Instant,
+    /// When the sender was last known to be alive. This is later than `received_at` if the leader has
+    /// confirmed it since ([`super::pacing`]).
+    pub(super) confirmed_at: Instant,
     /// Start of the current uninterrupted run of heartbeats.
     pub(super) alive_since: Instant,
 }
@@ -122,6 +127,7 @@ impl Peer {
             ack_to_send: None,
             heartbeat_due: false,
             reply_due: false,
+            last_sent_at: Instant::default(),
             last_sent_leader_contact_deadline: Instant::default(),
             resumed_after_heartbeat_gap: false,
             last_sent_check_result_backend: BackendId(0),
@@ -137,7 +143,7 @@ impl Peer {
         unreachable_after: Duration,
         follows: impl FnOnce(RaftId) -> bool,
     ) -> Option<PeerView> {
-        let ReceivedHeartbeat { heartbeat: beat, received_at: at, alive_since: since } =
+        let ReceivedHeartbeat { heartbeat: beat, received_at: at, alive_since: since, .. } =
             self.last_heartbeat.as_ref()?;
         let alive = self.is_alive(now, unreachable_after);
         Some(PeerView {
@@ -182,11 +188,11 @@ impl Peer {
                 if beat.sent_at < newest.sent_at || (beat.sent_at == newest.sent_at && beat == *newest) {
                     return false;
                 }
-                if now.duration_since(received.received_at) > unreachable_after {
+                if now.duration_since(received.confirmed_at) > unreachable_after {
                     received.alive_since = now;
                     self.resumed_after_heartbeat_gap = true;
                 }
-                received.received_at = now;
+                (received.received_at, received.confirmed_at) = (now, now);
                 received.heartbeat = beat;
                 return true;
             }
@@ -194,21 +200,31 @@ impl Peer {
             // heartbeat. While the running process is unreachable, accepting such a heartbeat is
             // harmless. Every lease grant, release and acknowledgement names the process that it
             // applies to.
-            if !dead && now.duration_since(received.received_at) <= unreachable_after {
+            if !dead && now.duration_since(received.confirmed_at) <= unreachable_after {
                 return false;
             }
             // The pending acknowledgement was meant for the previous process.
             self.ack_to_send = None;
         }
-        self.last_heartbeat = Some(ReceivedHeartbeat { heartbeat: beat, received_at: now, alive_since: now });
+        self.last_heartbeat = Some(ReceivedHeartbeat {
+            heartbeat: beat,
+            received_at: now,
+            confirmed_at: now,
+            alive_since: now,
+        });
         true
     }
 
-    /// Returns whether the peer's newest heartbeat is no older than `within`. Returns `false` if
+    /// Returns whether this node sends heartbeats to the peer.
+    pub(super) fn is_recipient(&self) -> bool {
+        self.is_permanent || self.last_heartbeat.is_some()
+    }
+
+    /// Returns whether the peer's newest sign of life is no older than `within`. Returns `false` if
     /// the sending process is known to have exited.
     pub(super) fn is_alive(&self, now: Instant, within: Duration) -> bool {
         !self.is_dead()
-            && self.last_heartbeat.as_ref().is_some_and(|h| now.duration_since(h.received_at) <= within)
+            && self.last_heartbeat.as_ref().is_some_and(|h| now.duration_since(h.confirmed_at) <= within)
     }
 
     /// Records that process `instance` has exited. Returns `false` if this was already known.
@@ -351,21 +367,27 @@ impl PeerTable {
         self.members = members;
     }
 
+    pub(super) fn member_count(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Returns the newest heartbeat of each other member.
+    pub(super) fn member_heartbeats(&self) -> impl Iterator<Item = &Heartbeat> {
+        self.members.iter().filter_map(|id| Some(&self.last_heartbeat(*id)?.heartbeat))
+    }
+
     pub(super) fn is_member(&self, id: NodeId) -> bool {
         self.members.contains(&id)
     }
 
     /// Returns the ids and addresses of the nodes that receive heartbeats.
     pub(super) fn recipients(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> + Clone + '_ {
-        self.peers
-            .values()
-            .filter(|p| p.is_permanent || p.last_heartbeat.is_some())
-            .map(|p| (p.id, p.address))
+        self.peers.values().filter(|p| p.is_recipient()).map(|p| (p.id, p.address))
     }
 
     /// Schedules an immediate heartbeat to every recipient.
     pub(super) fn schedule_heartbeats(&mut self) {
-        for p in self.iter_mut().filter(|p| p.is_permanent || p.last_heartbeat.is_some()) {
+        for p in self.iter_mut().filter(|p| p.is_recipient()) {
             p.heartbeat_due = true;
         }
     }
@@ -382,14 +404,14 @@ impl PeerTable {
 
     /// Returns whether a node's newest heartbeat is so old that the node counts as unreachable.
     pub(super) fn is_unreachable(&self, received: &ReceivedHeartbeat, now: Instant) -> bool {
-        now.duration_since(received.received_at) > self.peer_unreachable_timeout
+        now.duration_since(received.confirmed_at) > self.peer_unreachable_timeout
     }
 
     /// Returns the member or configured peer at address `source`, if that node is unreachable.
     pub(super) fn find_unreachable_by_address(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
         let peer = self.iter().find(|p| p.is_permanent && p.address == source)?;
         let is_recent = |received: &ReceivedHeartbeat| {
-            now.duration_since(received.received_at) < self.peer_unreachable_timeout
+            now.duration_since(received.confirmed_at) < self.peer_unreachable_timeout
         };
         (!peer.last_heartbeat.as_ref().is_some_and(is_recent)).then_some(peer.id)
     }

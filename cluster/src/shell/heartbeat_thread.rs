@@ -120,8 +120,9 @@ impl HeartbeatThread {
                 PollFd::new(self.waker.0.as_fd(), PollFlags::POLLIN),
                 PollFd::new(second, PollFlags::POLLIN),
             ];
+            let watched = if self.backup_heartbeat_path.is_some() { 3 } else { 2 };
             // A signal or a spurious wake-up is harmless: the next iteration checks what is due.
-            if ppoll(&mut fds, Some(TimeSpec::from_duration(wait)), None).is_ok()
+            if ppoll(&mut fds[..watched], Some(TimeSpec::from_duration(wait)), None).is_ok()
                 && fds[1].revents().is_none_or(|events| !events.is_empty())
             {
                 let _ = self.waker.0.read();
@@ -166,8 +167,8 @@ impl HeartbeatThread {
             self.tokio_last_ran_at_ns.load(Ordering::Relaxed),
         ));
         lease_core.handle_timeout(now);
-        let (pause, deadline) = (lease_core.take_pause_duration(), lease_core.next_deadline());
-        self.process_outputs(lease_core);
+        let pause = lease_core.take_pause_duration();
+        let deadline = self.process_outputs(lease_core);
         if let Some(time) = pause {
             self.stall_counters.record_clock_pause(time);
             let _ = self.raft_event_sender.try_send(Event::MachinePaused(time));
@@ -176,8 +177,8 @@ impl HeartbeatThread {
     }
 
     /// Executes the lease state machine's queued outputs and releases the lock. The Raft thread
-    /// needs the same lock, so it is woken only after the release.
-    fn process_outputs(&self, mut lease_core: MutexGuard<'_, LeaseStateMachine>) {
+    /// needs the same lock, so it is woken only after the release. Returns the next deadline.
+    fn process_outputs(&self, mut lease_core: MutexGuard<'_, LeaseStateMachine>) -> crate::time::Instant {
         let mut wake_raft_thread = false;
         while let Some(output) = lease_core.poll_output() {
             match output {
@@ -194,10 +195,12 @@ impl HeartbeatThread {
                 data_path.set_tenure(group, tenure);
             }
         }
+        let deadline = lease_core.next_deadline();
         drop(lease_core);
         if wake_raft_thread {
             self.process_output(Output::WakeRaftThread);
         }
+        deadline
     }
 
     /// Handles one datagram. Returns true if the datagram is authentic and addressed to this node.

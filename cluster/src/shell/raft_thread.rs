@@ -37,7 +37,8 @@ const MAX_EVENTS_PER_BATCH: usize = 64;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// Interval at which health check results are batched.
 const CHECK_RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum sleep of the Raft thread, so that the cluster status shows unreachable nodes promptly.
+/// Maximum sleep of the Raft thread, so that the cluster status shows unreachable nodes promptly. It
+/// does not apply to a quiet cluster, in which the heartbeat thread reports the first late heartbeat.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
 /// How long a graceful shutdown waits for other nodes to take over.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,10 +102,10 @@ impl RaftThread {
         let mut was_active = true;
         loop {
             was_active |= self.process_outputs();
-            let (has_output, has_suspended_grants) = {
+            let (has_output, has_suspended_grants, is_quiet) = {
                 let lease_core = self.raft_core.lease_core();
                 let lease_core = lock_or_panic(&lease_core);
-                (lease_core.has_output(), lease_core.has_suspended_lease_grants())
+                (lease_core.has_output(), lease_core.has_suspended_lease_grants(), lease_core.is_quiet())
             };
             if was_active || has_output || has_suspended_grants {
                 self.heartbeat_thread_waker.wake();
@@ -134,7 +135,8 @@ impl RaftThread {
             if self.health_check_result_queue.has_pending() {
                 deadline = deadline.min(self.process_check_results_at);
             }
-            let wait = deadline.duration_since(clock::monotonic_now()).min(MAX_SLEEP);
+            let wait = deadline.duration_since(clock::monotonic_now());
+            let wait = if is_quiet { wait } else { wait.min(MAX_SLEEP) };
             match receive_event(&self.events, wait) {
                 Ok(event) => {
                     for event in std::iter::once(event)
@@ -374,10 +376,10 @@ fn receive_event(events: &Receiver<Event>, timeout: Duration) -> Result<Event, R
     operation.recv(events).map_err(|_| RecvTimeoutError::Disconnected)
 }
 
-/// Returns whether an idle cluster produces this event in every heartbeat interval.
+/// Returns whether an idle cluster produces this event regularly.
 fn is_periodic_event(event: &Event) -> bool {
     match event {
-        Event::Wakeup => true,
+        Event::Wakeup | Event::HealthResultsQueued => true,
         Event::RaftMessage(message) => is_raft_heartbeat(message),
         _ => false,
     }

@@ -32,7 +32,8 @@ pub struct Machine {
     pub timing: Timing,
     /// The promise duration on the disk, and the duration that replaces it once it has passed.
     pub recorded_promise: (Duration, Duration),
-    /// Whether the node treats other nodes' timing settings as release 0.6.0 does.
+    /// Whether the node treats other nodes' timing settings as release 0.6.0 does, and never agrees
+    /// to fewer heartbeats.
     pub runs_earlier_release: bool,
     /// The hooks that the current process has run.
     pub hooks: HookHistory,

@@ -25,6 +25,7 @@ mod pair_plan;
 pub mod pairs;
 mod pause_evidence;
 pub mod plan;
+mod quiet;
 mod random;
 mod readiness;
 #[cfg(test)]

@@ -94,6 +94,7 @@ impl World {
                 let now = machine.now(t);
                 if let Some(p) = &mut machine.process {
                     p.raft_core.handle_timeout(now);
+                    self.raft_timer_run_count += 1;
                 }
                 Ok(())
             }
@@ -206,6 +207,7 @@ impl World {
     }
 
     pub(super) fn send_datagram(&mut self, from: u64, to: u64, arrival: IncomingMessage) {
+        self.datagram_count += 1;
         let w = self.network_and_disk_conditions;
         if let IncomingMessage::Raft(message) = &arrival
             && let Some(at) =

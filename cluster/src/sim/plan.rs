@@ -258,7 +258,7 @@ impl FaultPlan {
     /// Generates the fault plan for a seed.
     pub fn generate(seed: u64) -> FaultPlan {
         if seed >= FIRST_TWO_NODE_SEED {
-            return FaultPlan::generate_for_pair(seed).with_timing_changes();
+            return FaultPlan::generate_for_pair(seed).with_timing_changes().with_quiet_periods();
         }
         let mut random = Random(seed);
         let r = &mut random;
@@ -331,7 +331,7 @@ impl FaultPlan {
                 });
             }
         }
-        plan.with_timing_changes()
+        plan.with_timing_changes().with_quiet_periods()
     }
 
     fn random_node(&self, r: &mut Random) -> u64 {

@@ -63,6 +63,10 @@ pub struct World {
     pub first_group_is_active_active: bool,
     /// The number of heartbeats sent, and their total size if they are encoded.
     pub heartbeat_stats: (u64, u64),
+    /// The number of datagrams of any kind that the nodes have sent.
+    pub datagram_count: u64,
+    /// How often a deadline or the heartbeat thread has made a Raft thread run its timers.
+    pub raft_timer_run_count: u64,
     /// Whether heartbeats are encoded to bytes and decoded again. Encoding takes a third of the run
     /// time and does not affect the result. Large batches of seeds therefore enable it only for
     /// some runs.
@@ -107,6 +111,8 @@ impl World {
             client_flows: None,
             first_group_is_active_active: false,
             heartbeat_stats: (0, 0),
+            datagram_count: 0,
+            raft_timer_run_count: 0,
             encode_heartbeats: true,
             event_queue: BinaryHeap::new(),
             scheduled_events: Vec::new(),
@@ -424,6 +430,7 @@ impl World {
         };
         if due {
             p.raft_core.handle_timeout(now);
+            self.raft_timer_run_count += 1;
         }
     }
 
