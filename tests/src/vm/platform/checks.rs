@@ -9,12 +9,14 @@ use komainu_lab::standard::ECHO_PORT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http;
 
-use super::site::{FLOATING_GROUP, MODES, SCRIPT_CHECKED_PORT, Site, floating_ips};
+use super::site::{FLOATING_GROUP, MODES, RESTRICTED_PORT, SCRIPT_CHECKED_PORT, Site, floating_ips};
 use crate::vip;
 
 /// Time limit for a condition, in an emulated VM on a busy host.
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(120);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a denied client waits for a response.
+const DENIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The port of the web server on the balancer.
 const LOCAL_PORT: u16 = 8088;
 /// The size of each transfer. It takes many full-size segments.
@@ -24,7 +26,7 @@ const TRANSFER_BYTES: u64 = 256 << 10;
 type Check = fn(&Site, &str) -> Result<()>;
 
 /// Each check, with the behaviour that it expects.
-pub const CHECKS: [(&str, Check); 10] = [
+pub const CHECKS: [(&str, Check); 11] = [
     ("`komainu check` passes", check_machine),
     ("the daemon starts with the data path", start_daemon),
     ("every mode serves IPv4 and IPv6", serve_every_mode),
@@ -32,6 +34,7 @@ pub const CHECKS: [(&str, Check); 10] = [
     ("a floating IP reaches a local program and runs the gain hook", serve_floating_ips),
     ("a client on the balancer reaches an HTTP service", serve_local_client),
     ("the status is healthy", report_healthy),
+    ("persistence and an access list apply to IPv4 and IPv6", apply_persistence_and_access_list),
     ("a paused daemon's host neither receives nor sends as a VIP", fence_paused_node),
     ("a killed daemon is restarted and serves again", recover_from_kill),
     ("a stop runs the loss hook and leaves nothing behind", stop_daemon),
@@ -136,6 +139,23 @@ fn report_healthy(site: &Site, _: &str) -> Result<()> {
         ensure!(status.health.state == "healthy" && status.all_backends_up(), "{:?}", status.warnings);
         Ok(())
     })
+}
+
+/// Relies on the previous check, after which both backends of the service are up.
+fn apply_persistence_and_access_list(site: &Site, _: &str) -> Result<()> {
+    let outsider = site.lab.host("watch");
+    let (_, open_port, _) = MODES[0];
+    for address in [vip(0), vip(1)] {
+        wait_until_served(site, address, RESTRICTED_PORT)?;
+        let target = SocketAddr::new(address, RESTRICTED_PORT);
+        let counts = http::send_requests(site.client(), target, 10, CONDITION_TIMEOUT);
+        ensure!(counts.failed == 0 && counts.per_backend.len() == 1, "{target} gave one client {counts:?}");
+
+        outsider.run_in_namespace(|| http::get((address, open_port).into(), "/", CONDITION_TIMEOUT))?;
+        let response = outsider.run_in_namespace(|| http::get(target, "/", DENIAL_TIMEOUT));
+        ensure!(response.is_err(), "{target} served a client that `allow` does not list");
+    }
+    Ok(())
 }
 
 fn fence_paused_node(site: &Site, _: &str) -> Result<()> {

@@ -9,7 +9,7 @@ use anyhow::Result;
 use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::{Group, Service};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT};
-use komainu_lab::topology::{StandardTopology, addr};
+use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
 
@@ -29,6 +29,10 @@ pub const MODES: [(&str, u16, u16); 6] = [
 ];
 /// The port of the service whose health check is a script.
 pub const SCRIPT_CHECKED_PORT: u16 = 8007;
+/// The port of the `nat` service that has two backends and persistence, and admits only the client.
+pub const RESTRICTED_PORT: u16 = 8008;
+/// The port of that service's second backend.
+const SECOND_BACKEND_PORT: u16 = 8081;
 /// The name of the group with the floating IPs.
 pub const FLOATING_GROUP: &str = "floating";
 /// Health check timing that an emulated VM on a busy host can meet.
@@ -72,6 +76,9 @@ impl Site {
             .flat_map(|(_, port, _)| [0, 1].map(|family| ListenSpec::Http((vip(family), *port).into())))
             .collect();
         servers.insert("direct".to_owned(), Server::start(lab.host("be1"), "be1", &listens)?);
+        let listens =
+            service_addresses(lab.host("be1")).map(|ip| ListenSpec::Http((ip, SECOND_BACKEND_PORT).into()));
+        servers.insert("second".to_owned(), Server::start(lab.host("be1"), "second", &listens)?);
 
         let files = lab.dir().join("files");
         fs::create_dir(&files)?;
@@ -101,6 +108,10 @@ impl Site {
         let script = "komainu status || true; journalctl --no-pager --output cat --lines 40 --unit komainu";
         self.guest.run(script).unwrap_or_else(|error| format!("{error:#}\n{}", self.guest.console_tail()))
     }
+}
+
+fn service_addresses(host: &Host) -> [IpAddr; 2] {
+    [host.ipv4_address(SERVICE_SEGMENT), host.ipv6_address(SERVICE_SEGMENT)]
 }
 
 fn cluster_config(lab: &Lab) -> ClusterConfigBuilder {
@@ -136,6 +147,14 @@ fn cluster_config(lab: &Lab) -> ClusterConfigBuilder {
         let echo =
             service("echo", family, "udp", ("nat", ECHO_PORT, ECHO_PORT), &http_check(BACKEND_HTTP_PORT));
         config = config.with_service(echo);
+
+        let ports = ("nat", RESTRICTED_PORT, BACKEND_HTTP_PORT);
+        let mut restricted = service("restricted", family, "tcp", ports, &http_check(BACKEND_HTTP_PORT));
+        let [client, backend] = ["client", "be1"].map(|name| service_addresses(lab.host(name))[family]);
+        restricted.backends.push(("second".to_owned(), (backend, SECOND_BACKEND_PORT).into()));
+        restricted.extra_toml =
+            format!("scheduler = \"round_robin\"\npersistence_ms = 600000\nallow = [\"{client}\"]");
+        config = config.with_service(restricted);
     }
     let ports = ("nat", SCRIPT_CHECKED_PORT, BACKEND_HTTP_PORT);
     config.with_service(service("script", 0, "tcp", ports, "type = \"script\"\nscript = \"check\""))
