@@ -44,6 +44,11 @@ fn main() -> io::Result<()> {
         hash.add(&fs::read(&file)?);
     }
     println!("cargo:rustc-env=KOMAINU_BUILD={:08x}", (hash.0 ^ hash.0 >> 32) as u32);
+    // Relocating the large debug binary takes much of a command's time, and the system tests run
+    // thousands of commands. Release builds stay position-independent.
+    if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
+        println!("cargo:rustc-link-arg-bins=-no-pie");
+    }
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use crate::error::{LabError, Result};
 
 /// The minimum pause between two polls.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(20);
-/// The maximum pause between two polls. Below this limit, each pause lasts twice as long as the
+/// The maximum pause between two polls. Below this limit, each pause lasts five times as long as the
 /// previous poll took. Most polls start a process, so polling without a pause would take CPU time
 /// from the nodes under test.
 const MAX_POLL_PAUSE: Duration = Duration::from_millis(200);
@@ -28,7 +28,7 @@ pub fn wait_for<T>(
             Err(last) if start.elapsed() >= limit => {
                 return Err(LabError::Timeout { what: what.to_owned(), waited: limit, last });
             }
-            Err(_) => std::thread::sleep((2 * attempt_start.elapsed()).clamp(MIN_POLL_PAUSE, MAX_POLL_PAUSE)),
+            Err(_) => std::thread::sleep((5 * attempt_start.elapsed()).clamp(MIN_POLL_PAUSE, MAX_POLL_PAUSE)),
         }
     }
 }
