@@ -89,7 +89,7 @@ test-rest: ## run the tests that `make test` leaves out (needs root or sudo)
 	TEST_PROFILE=dev SEEDS=$(TEST_SEEDS) tests/run.sh rest
 
 test-all: TEST_PROFILE = dev
-test-all: test test-rest kernel-test ## run every test
+test-all: test kernel-test test-rest ## run every test
 
 # The first command runs the tests that `make test-all` runs only on `tc`. The loop skips every test
 # that selects a data path.

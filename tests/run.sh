@@ -16,8 +16,9 @@ mapfile -t core < <(grep -v '^#' tests/core.txt)
 # Test programs that belong to the core. Any other program belongs to the rest.
 core_programs=(golden surface examples manual)
 cargo_test=(cargo test --workspace --profile "${TEST_PROFILE:-dev}")
-# System tests mostly wait, so they get many threads. tests/src/test_scheduler.rs limits the real load.
-system=("${cargo_test[@]}" --test system -- --test-threads 12 --exact)
+# tests/src/test_scheduler.rs limits the real load. With more threads than there are tests that run
+# alone, those tests all wait until the end, and the machine has to become idle only once.
+system=("${cargo_test[@]}" --test system -- --test-threads 64 --exact)
 unit=("${cargo_test[@]}" --no-fail-fast --lib "${core_programs[@]/#/--test=}" -- --skip sim::)
 status=0
 
@@ -27,6 +28,14 @@ run_untimed_work() {
     local status=0
     "${cargo_test[@]}" --no-fail-fast --lib -- sim:: || status=$?
     tests/golden/build.sh newest || status=$?
+    return "$status"
+}
+
+# Runs the test programs and the system tests that the core leaves out. Both often wait.
+run_timed_work() {
+    local status=0
+    "${cargo_test[@]}" --no-fail-fast "${programs[@]/#/--test=}" -- --test-threads "$((2 * $(nproc)))" || status=$?
+    "${system[@]}" "${core[@]/#/--skip=}" || status=$?
     return "$status"
 }
 
@@ -48,23 +57,22 @@ case "${1:-}" in
         mapfile -t programs < <(
             cargo metadata --no-deps --format-version 1 |
                 jq -r '.packages[].targets[] | select(.kind == ["test"]) | .name' |
-                grep -vxFf <(printf '%s\n' system "${core_programs[@]}")
+                grep -vxFf <(printf '%s\n' system compat "${core_programs[@]}")
         )
-        "${cargo_test[@]}" --no-run --lib "${programs[@]/#/--test=}" --test system
-        system+=("${core[@]/#/--skip=}")
+        "${cargo_test[@]}" --no-run --lib "${programs[@]/#/--test=}" --test system --test compat
         if [ "$(id -u)" = 0 ]; then
-            # The system tests leave part of the CPU time unused. Unlike `&`, a pipeline lets
+            # The timed work leaves part of the CPU time unused. Unlike `&`, a pipeline lets
             # Ctrl-C stop both sides.
             log=$(mktemp)
             trap 'rm -f "$log"' EXIT
-            { chrt --idle --pid 0 "$BASHPID" && run_untimed_work; } >"$log" 2>&1 | "${system[@]}" </dev/null || status=$?
+            { chrt --idle --pid 0 "$BASHPID" && run_untimed_work; } >"$log" 2>&1 | run_timed_work </dev/null || status=$?
             cat "$log"
         else
             # sudo starts each test in a new session, and the idle priority counts only within one.
             run_untimed_work || status=$?
-            "${system[@]}" || status=$?
+            run_timed_work || status=$?
         fi
-        "${cargo_test[@]}" --no-fail-fast "${programs[@]/#/--test=}" || status=$?
+        "${cargo_test[@]}" --test compat || status=$?
         "${cargo_test[@]}" --features komainu-tests/tools --lib -- bench:: soak:: vm:: || status=$?
         ;;
     *)

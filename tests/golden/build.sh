@@ -23,8 +23,7 @@ while read -r format version commit; do
   # A separate target directory keeps today's binary in place for tests that are running.
   CARGO_BUILD_BUILD_DIR=$PWD/target cargo build --locked --manifest-path "$out/source/Cargo.toml" \
     --target-dir "$out/source/target" --workspace --bin komainu "${test[@]}" \
-    --config "$out/source/profiles.toml" --config profile.dev.package.komainu-cluster.opt-level=0 \
-    --config profile.dev.package.komainu-lab.opt-level=0
+    --config "$out/source/profiles.toml" --config=profile.dev.package.komainu-{cluster,lab,packet}.opt-level=0
   mv "$out/source/target/debug/komainu" "$out/komainu"
   rm -rf "$out/source"
 done <<<"$releases"
