@@ -15,8 +15,6 @@ use crate::vip;
 /// Time limit for a condition, in an emulated VM on a busy host.
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(120);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a denied client waits for a response.
-const DENIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The port of the web server on the balancer.
 const LOCAL_PORT: u16 = 8088;
 /// The size of each transfer. It takes many full-size segments.
@@ -152,7 +150,7 @@ fn apply_persistence_and_access_list(site: &Site, _: &str) -> Result<()> {
         ensure!(counts.failed == 0 && counts.per_backend.len() == 1, "{target} gave one client {counts:?}");
 
         outsider.run_in_namespace(|| http::get((address, open_port).into(), "/", CONDITION_TIMEOUT))?;
-        let response = outsider.run_in_namespace(|| http::get(target, "/", DENIAL_TIMEOUT));
+        let response = outsider.run_in_namespace(|| http::get(target, "/", REQUEST_TIMEOUT));
         ensure!(response.is_err(), "{target} served a client that `allow` does not list");
     }
     Ok(())
