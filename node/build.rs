@@ -1,6 +1,6 @@
 //! Sets `KOMAINU_BUILD` to a hash of the source files, which distinguishes two builds of the same
 //! version. The same source gives the same hash on every machine and CPU architecture, and git is
-//! not needed.
+//! not needed. Also links debug binaries at a fixed address.
 
 use std::fs;
 use std::io;

@@ -16,8 +16,8 @@ mapfile -t core < <(grep -v '^#' tests/core.txt)
 # Test programs that belong to the core. Any other program belongs to the rest.
 core_programs=(golden surface examples manual)
 cargo_test=(cargo test --workspace --profile "${TEST_PROFILE:-dev}")
-# tests/src/test_scheduler.rs limits the real load. With more threads than there are tests that run
-# alone, those tests all wait until the end, and the machine has to become idle only once.
+# tests/src/test_scheduler.rs limits the real load. Each exclusive test occupies a thread while it waits.
+# With enough threads, all exclusive tests run in one batch at the end.
 system=("${cargo_test[@]}" --test system -- --test-threads 64 --exact)
 unit=("${cargo_test[@]}" --no-fail-fast --lib "${core_programs[@]/#/--test=}" -- --skip sim::)
 status=0
@@ -31,7 +31,7 @@ run_untimed_work() {
     return "$status"
 }
 
-# Runs the test programs and the system tests that the core leaves out. Both often wait.
+# Runs the test programs and the system tests that the core leaves out. Some of them measure time.
 run_timed_work() {
     local status=0
     "${cargo_test[@]}" --no-fail-fast "${programs[@]/#/--test=}" -- --test-threads "$((2 * $(nproc)))" || status=$?
@@ -61,7 +61,7 @@ case "${1:-}" in
         )
         "${cargo_test[@]}" --no-run --lib "${programs[@]/#/--test=}" --test system --test compat
         if [ "$(id -u)" = 0 ]; then
-            # The timed work leaves part of the CPU time unused. Unlike `&`, a pipeline lets
+            # The tests leave part of the CPU time unused. Unlike `&`, a pipeline lets
             # Ctrl-C stop both sides.
             log=$(mktemp)
             trap 'rm -f "$log"' EXIT
