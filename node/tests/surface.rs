@@ -176,7 +176,10 @@ fn released_node_and_cluster_configuration_keys_still_exist() {
     for line in page.lines() {
         if line.starts_with('#') {
             table = line.split('`').nth(1).unwrap_or("");
-        } else if let Some(cell) = line.strip_prefix("| ").and_then(|row| row.split('|').next()) {
+        } else if let Some(cell) = line.strip_prefix("| ").and_then(|row| row.split('|').next())
+            // A section whose heading names no TOML table only mentions keys.
+            && !table.is_empty()
+        {
             lines.extend(cell.split('`').skip(1).step_by(2).map(|key| format!("{table} {key}")));
         }
     }

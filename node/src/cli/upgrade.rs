@@ -31,7 +31,7 @@ struct UpgradePlan {
     /// The reasons why no node should be upgraded now, one sentence each.
     obstacles: Vec<String>,
     /// The reason why a downgrade to the previous release is impossible. `None` if the
-    /// configuration, its history and the replicated log allow a downgrade.
+    /// configuration and its history allow a downgrade.
     way_back_closed: Option<String>,
 }
 

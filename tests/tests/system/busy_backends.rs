@@ -10,7 +10,9 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::grpc::{block_on_in_network_namespace, connect_unix};
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
+use tonic_prost::ProstCodec;
 
 /// The number of logged-in sessions at which a limited server is full.
 const SESSION_LIMIT: usize = 2;
@@ -133,13 +135,29 @@ fn wait_until_second_backend_gets_all_connections(bed: &TestBed) {
     .unwrap();
 }
 
-/// Waits until `upgrade --check` on every node says whether a busy backend blocks a downgrade.
-fn wait_for_downgrade_report(bed: &TestBed, is_blocked: bool) {
+/// The part of the API message `HistoryResponse` that concerns busy backends.
+#[derive(prost::Message)]
+struct HistoryResponse {
+    #[prost(bool, tag = "2")]
+    log_has_busy_backend: bool,
+}
+
+/// Waits until every node says whether its log records a busy backend. The previous release can read
+/// such a record, so `upgrade --check` must not report it.
+fn wait_for_busy_record_in_logs(bed: &TestBed, is_expected: bool) {
     for node in bed.cluster.node_names() {
-        wait_for("the report about a downgrade", 2 * CLUSTER_STATE_WAIT_TIMEOUT, || {
+        wait_for("the record of a busy backend", 2 * CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let socket = bed.cluster.admin_socket_path(&node);
+            let history: HistoryResponse = block_on_in_network_namespace(bed.host(&node), || async {
+                let mut client = tonic::client::Grpc::new(connect_unix(&socket).await);
+                client.ready().await.unwrap();
+                let path = "/komainu.admin.v1.Admin/History".parse().unwrap();
+                client.unary(tonic::Request::new(()), path, ProstCodec::default()).await.unwrap().into_inner()
+            });
             let plan = bed.cluster.run_cli_on_node(&node, &["upgrade", "--check"]).unwrap().stdout;
-            let is_expected = plan.contains("ORDER") && plan.contains("is or was busy") == is_blocked;
-            if is_expected { Ok(()) } else { Err(plan) }
+            assert!(!plan.contains("downgrade is not possible"), "{plan}");
+            let is_done = plan.contains("ORDER") && history.log_has_busy_backend == is_expected;
+            if is_done { Ok(()) } else { Err(format!("{history:?}\n{plan}")) }
         })
         .unwrap();
     }
@@ -157,11 +175,11 @@ fn full_backend_keeps_its_sessions_while_new_connections_go_elsewhere() {
     assert!(sessions.iter_mut().all(|session| session.receives_echo("still open")));
     let list = bed.cluster.run_cli_on_node(&bed.wait_for_owner(), &["backend", "list"]).unwrap().stdout;
     assert_eq!(list.matches("up but busy").count(), SERVICES.len(), "{list}");
-    wait_for_downgrade_report(&bed, true);
+    wait_for_busy_record_in_logs(&bed, true);
 
     drop(sessions);
     wait_for_first_backend(&bed, "up", false);
-    wait_for_downgrade_report(&bed, false);
+    wait_for_busy_record_in_logs(&bed, false);
     fill_first_backend(&bed);
 }
 

@@ -27,8 +27,8 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     assert!(at(&bed.other_balancer(&owner)) < at(&owner) && at(&owner) < at("wit"), "{plan}");
 
     // `upgrade --check` warns about a downgrade only if the configuration uses a setting that the
-    // previous release cannot read. That release can read certificate revocations and the settings
-    // `expected_backends` and `track`. It cannot read the setting `track_primary`.
+    // previous release cannot read. That release can read certificate revocations and every setting,
+    // of which `track_primary` is one of the newest.
     assert!(!plan.contains("downgrade is not possible"), "{plan}");
     let check_plan = |bed: &TestBed| {
         wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -43,19 +43,12 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     service.extra_toml = "expected_backends = 1".to_owned();
     let document =
         web_config_with_lenient_checks(lab).with_service(with_tolerant_health_checks(service)).to_toml();
-    for (group_setting, obstacle) in [
-        ("track = [{ type = \"icmp\" }]\n", None),
-        ("track = [{ type = \"icmp\" }]\ntrack_primary = true\n", Some("is in the active configuration")),
-        ("", Some("stays in the history")),
-    ] {
-        let text = document.replacen("[[group]]\n", &format!("[[group]]\n{group_setting}"), 1);
+    let group = "[[group]]\ntrack = [{ type = \"icmp\" }]\ntrack_primary = true\n";
+    // The setting is first in the active configuration, and then only in the history.
+    for text in [document.replacen("[[group]]\n", group, 1), document] {
         bed.cluster.try_apply_config("lb1", &text).unwrap().require_success("apply").unwrap();
         let plan = check_plan(&bed);
-        assert_eq!(plan.contains("downgrade is not possible"), obstacle.is_some(), "{plan}");
-        assert!(
-            obstacle.is_none_or(|text| plan.contains("groups[].track_primary") && plan.contains(text)),
-            "{plan}"
-        );
+        assert!(!plan.contains("downgrade is not possible"), "{plan}");
     }
     bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 

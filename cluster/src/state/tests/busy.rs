@@ -41,7 +41,7 @@ fn busy_backend_gets_new_connections_only_without_an_alternative() {
     m.set_health("be2", Health::Down);
     m.set_health("be1", Health::Up);
     assert_eq!(traffic(&m), "n-k");
-    assert!(m.state.encode()[0] < 8, "the previous release can read the state again");
+    assert!(m.state.encode()[0] < 8, "release 0.6.0 can read the state again");
 
     let mut m = state_machine(|s| s.scheduler = Scheduler::SourceIp);
     set_busy(&mut m, "be1", Health::Up);

@@ -108,12 +108,12 @@ fn data_in_a_newer_format_is_rejected() {
     let m = TestStateMachine::with_backends_up();
     let mut bytes = m.state.encode();
     assert_eq!(State::decode(&bytes).expect("reads"), m.state);
-    bytes[0] = 9;
+    let next = NEWEST_REPLICATION_FORMAT + 1;
+    bytes[0] = next;
     let error = State::decode(&bytes).expect_err("the request must be rejected").to_string();
-    assert!(error.contains("format 9") && error.contains("upgrade"), "{error}");
+    assert!(error.contains(&format!("format {next}")) && error.contains("upgrade"), "{error}");
     assert!(State::decode(b"").is_err() && State::decode(b"\x01{").is_err());
     assert!(Command::decode(b"").is_err() && Command::decode(b"\x01{}").is_err());
-    let next = NEWEST_REPLICATION_FORMAT + 1;
     let error = Command::decode(&[next, b'{', b'}']).expect_err("the request must be rejected");
     assert_eq!(error, DecodeError::UnsupportedFormat { format: next, known: NEWEST_REPLICATION_FORMAT });
 }
