@@ -1,12 +1,10 @@
-//! Rejects keys that are set outside their [`Scope`], where they have no effect.
+//! Warns about keys that are set outside their [`Scope`], where they have no effect.
 //!
-//! Earlier releases accepted such keys, so the replicated validation must accept them too. Only the
-//! node that receives a change runs this check.
+//! Such a key is never an error, because earlier releases accepted it and their files must keep
+//! working.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-use komainu_cluster::state::{ConfigProblem, State};
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{Document, Group, Service};
 use komainu_proto::keys::{FieldPath, Scope, keys_of};
@@ -25,39 +23,20 @@ struct ScopedSetting {
     has_effect: bool,
 }
 
-/// Returns a warning for each key of `document` that has no effect and may stay.
-///
-/// A key may stay if a stored revision has it with the same value, so that existing files, other
-/// edits and `restore` keep working. Every key may stay in a cluster's first configuration, which
-/// can be a backup or a file from an earlier release.
-///
-/// # Errors
-/// Returns the other keys that have no effect.
-pub fn check_ignored_keys(
-    document: &Document,
-    state: &State,
-) -> Result<Vec<FieldWarning>, Vec<ConfigProblem>> {
-    let mut ignored = scoped_settings(document);
-    ignored.retain(|setting| !setting.has_effect && !FORMER_DEFAULTS.contains(&setting.text.as_str()));
-    if ignored.is_empty() {
-        return Ok(Vec::new());
-    }
-    let stored = state.history.iter().flat_map(|revision| scoped_settings(&revision.document));
-    let stored: BTreeSet<String> = stored.map(|setting| setting.text).collect();
-    let (kept, new): (Vec<_>, Vec<_>) =
-        ignored.iter().partition(|setting| state.revision == 0 || stored.contains(&setting.text));
-    let reported = if new.is_empty() { &kept } else { &new };
-    let warnings = reported.iter().take(MAX_REPORTED_ERRORS_PER_FILE).map(|setting| {
+/// Returns a warning for each key of `document` that has no effect, up to the limit for one file.
+pub fn ignored_key_warnings(document: &Document) -> Vec<FieldWarning> {
+    let is_reported = |setting: &ScopedSetting| {
+        !setting.has_effect
+            && !FORMER_DEFAULTS.contains(&setting.text.as_str())
+            // This key has the warning `preempt_delay_unused`.
+            && !setting.text.starts_with("group.preempt_delay_ms ")
+    };
+    let reported = scoped_settings(document).into_iter().filter(is_reported);
+    let warnings = reported.take(MAX_REPORTED_ERRORS_PER_FILE).map(|setting| {
         let (field, applies_to) = (setting.path.to_string(), setting.scope.description.to_owned());
         FieldWarning::new(field.clone(), "", ChangeWarning::KeyIgnored { field, applies_to })
     });
-    if new.is_empty() {
-        // `preempt_delay_ms` has a warning of its own.
-        return Ok(warnings.filter(|warning| !warning.path.ends_with(".preempt_delay_ms")).collect());
-    }
-    Err(warnings
-        .map(|w| ConfigProblem { path: w.path, value: w.value, reason: w.reason, action: w.action })
-        .collect())
+    warnings.collect()
 }
 
 fn scoped_settings(document: &Document) -> Vec<ScopedSetting> {

@@ -11,7 +11,7 @@
 //! | [`pem`] | A tolerant PEM parser |
 //! | [`document`] | Converts the cluster configuration from and to TOML |
 //! | [`tables`] | Edits a group or service as a TOML table |
-//! | [`ignored_keys`] | Rejects keys that are set where they have no effect |
+//! | [`ignored_keys`] | Warns about keys that are set where they have no effect |
 //! | [`address`] | Parses addresses, with specific advice for common errors |
 //! | [`syntax`] | Explains TOML syntax errors |
 //! | `inline_syntax` | Explains syntax errors in arrays and inline tables |

@@ -38,6 +38,11 @@ address = "192.0.2.12"
 port = 8080
 "#;
 
+/// Returns the binary that `KOMAINU_BIN` names, and by default the one of this build.
+fn binary_under_test() -> PathBuf {
+    std::env::var_os("KOMAINU_BIN").map_or_else(|| env!("CARGO_BIN_EXE_komainu").into(), PathBuf::from)
+}
+
 /// A daemon with a console.
 pub struct Node {
     dir: tempfile::TempDir,
@@ -79,12 +84,11 @@ impl Node {
             more.replace("DIR", &at.to_string())
         );
         let key = dir.path().join("cluster.key").display().to_string();
-        let keygen =
-            Command::new(env!("CARGO_BIN_EXE_komainu")).args(["keygen", "-o", &key]).output().unwrap();
+        let keygen = Command::new(binary_under_test()).args(["keygen", "-o", &key]).output().unwrap();
         assert!(keygen.status.success(), "{keygen:?}");
         std::fs::write(dir.path().join("node.toml"), text).unwrap();
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_komainu"));
+        let mut command = Command::new(binary_under_test());
         command.arg("run").arg("-c").arg(dir.path().join("node.toml"));
         command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let node = Node { address, daemon: command.spawn().unwrap(), dir };
@@ -123,7 +127,7 @@ impl Node {
 
     /// Runs a `komainu` command against this node.
     pub fn run_cli(&self, args: &[&str], input: &str) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_komainu"));
+        let mut command = Command::new(binary_under_test());
         command
             .args(args)
             .env("KOMAINU_NODE", format!("unix:{}", self.path_in_temp_dir("run/admin.sock").display()));

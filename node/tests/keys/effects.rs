@@ -1,4 +1,4 @@
-//! Every key, in every mode, either has an effect or is rejected.
+//! Every key, in every mode, has an effect, causes a warning or is rejected.
 //!
 //! The effect is observed in the forwarding plan and in HAProxy's configuration and files. A key that
 //! only acts over time or against a backend must be listed in [`is_read_at_run_time`].
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_cluster::state::{Certificate, Change, Command, State};
-use komainu_config::ignored_keys::check_ignored_keys;
+use komainu_config::ignored_keys::ignored_key_warnings;
 use komainu_http::proxy::files::HaproxyAuxiliaryFiles;
 use komainu_http::proxy::model::HaproxyConfigModel;
 use komainu_http::proxy::{config, servers};
@@ -18,7 +18,6 @@ use komainu_proto::keys::{KEYS, Key, ValueKind};
 use komainu_runtime::planner;
 
 use super::{Case, Setting};
-use crate::node::Node;
 
 const CERTIFICATE: &str = "'-----BEGIN CERTIFICATE-----'";
 const DUAL_STACK: Setting<'_> = ("service.vips", "['192.0.2.100', '2001:db8::100']");
@@ -181,11 +180,11 @@ fn with_file_contents(text: &str) -> String {
     })
 }
 
-/// Returns whether the key has an effect in this case. A key that only its scope rejects, and that has
-/// no effect, is added to `ignored`.
+/// Returns whether the key has an effect in this case. A key that has no effect, and causes a
+/// warning, is added to `ignored`.
 ///
 /// # Errors
-/// The key is accepted without an effect, or is rejected as ignored although it has one.
+/// The key has neither an effect nor a warning, or is reported as ignored although it has an effect.
 fn try_key(case: Case, key: &Key, ignored: &mut BTreeSet<String>) -> Result<bool, &'static str> {
     let path = key.path();
     let Some(without) = case.with(prerequisites(&path)) else { return Ok(false) };
@@ -197,13 +196,13 @@ fn try_key(case: Case, key: &Key, ignored: &mut BTreeSet<String>) -> Result<bool
         let Some(with) = case.with(&settings).filter(|with| *with != without) else { continue };
         let Some(state) = activate(&with) else { continue };
         let has_effect = behaviour(&state) != before || is_read_at_run_time(key, &with.services[0]);
-        match (check_ignored_keys(&with, &active).is_ok(), has_effect) {
+        match (ignored_key_warnings(&with) == ignored_key_warnings(&without), has_effect) {
             (true, true) => {
                 assert_eq!(behaviour(&active), before, "{case:?}: the comparison must be repeatable");
                 return Ok(true);
             }
-            (true, false) => outcome = Err("is accepted and ignored"),
-            (false, true) => return Err("has an effect, but is rejected as ignored"),
+            (true, false) => outcome = Err("is ignored without a warning"),
+            (false, true) => return Err("has an effect, but is reported as ignored"),
             (false, false) => _ = ignored.insert(path.clone()),
         }
     }
@@ -211,7 +210,7 @@ fn try_key(case: Case, key: &Key, ignored: &mut BTreeSet<String>) -> Result<bool
 }
 
 #[test]
-fn every_key_has_an_effect_or_is_rejected_in_every_mode() {
+fn every_key_has_an_effect_or_is_reported_in_every_mode() {
     let (mut faults, mut ignored) = (Vec::new(), BTreeSet::new());
     // A required key identifies its group, service or backend, and cannot be left out.
     for key in KEYS.iter().filter(|key| !key.required) {
@@ -250,39 +249,12 @@ fn every_key_has_an_effect_or_is_rejected_in_every_mode() {
 }
 
 #[test]
-fn first_configuration_may_have_ignored_keys_and_former_defaults_cause_no_warning() {
+fn ignored_keys_cause_warnings_and_former_defaults_do_not() {
     let case = Case { mode: Mode::Http, protocol: Protocol::Tcp, check: CheckType::Tcp };
     let track = ("group.track", "[{ port = 80, path = '/up' }]");
     let old =
         case.with(&[track, ("service.udp_flows", "'hash'"), ("service.tcp_idle_ms", "900000")]).unwrap();
     let expected = [r#"group[0] "front".track[0] "tcp/80".path"#, r#"service[0] "app".udp_flows"#];
-    for state in [State::default(), activate(&old).unwrap()] {
-        let warnings = check_ignored_keys(&old, &state).unwrap();
-        assert_eq!(Vec::from_iter(warnings.iter().map(|warning| warning.path.as_str())), expected);
-    }
-    let errors = check_ignored_keys(&old, &activate(&case.with(&[]).unwrap()).unwrap()).unwrap_err();
-    assert_eq!(Vec::from_iter(errors.iter().map(|error| error.path.as_str())), expected);
-}
-
-#[test]
-fn node_rejects_a_new_ignored_key_and_warns_about_a_stored_one() {
-    let node = Node::start();
-    let set = |keys: &[&str]| {
-        let output = node.run_cli(&[&["service", "set", "web"][..], keys].concat(), "");
-        (output.status.success(), String::from_utf8(output.stderr).unwrap())
-    };
-    for (keys, scope) in [
-        (&["udp_idle_ms=5000"][..], "UDP services"),
-        (&["udp_idle_ms=5000", "--dry-run"], "UDP services"),
-        (&["mode=http", "scheduler=active_backup", "http.cookie=SRV"], "schedulers other than"),
-        (&["protocol=udp", "udp_flows=datagram", "scheduler=source_ip"], "services without `udp_flows"),
-    ] {
-        let (is_accepted, text) = set(keys);
-        assert!(!is_accepted && text.contains(&format!("applies only to {scope}")), "{keys:?}: {text}");
-    }
-    assert_eq!(set(&["tcp_idle_ms=5000"]).1.matches("no effect").count(), 0);
-    for keys in [["protocol=udp"], ["port=81"]] {
-        let (is_accepted, text) = set(&keys);
-        assert!(is_accepted && text.contains("tcp_idle_ms: this key has no effect"), "{keys:?}: {text}");
-    }
+    let warnings = ignored_key_warnings(&old);
+    assert_eq!(Vec::from_iter(warnings.iter().map(|warning| warning.path.as_str())), expected);
 }

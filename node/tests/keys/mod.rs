@@ -1,6 +1,7 @@
 //! Tests that are generated from the table of configuration keys, so that they cover every new key.
 
 mod effects;
+mod released_files;
 mod secrets;
 
 use komainu_config::{document, tables};

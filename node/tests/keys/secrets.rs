@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use komainu_cluster::state::{ValidationContext, validate};
 use komainu_config::document;
-use komainu_config::ignored_keys::check_ignored_keys;
+use komainu_config::ignored_keys::ignored_key_warnings;
 use komainu_proto::domain::{
     CheckType, Document, Encapsulation, Group, HealthCheck, Mode, Protocol, Service, TrackedCheck,
 };
@@ -47,7 +47,7 @@ fn marked_configuration() -> Document {
             let mut documents = cases.filter_map(|case| case.with(&[(path.as_str(), value.as_str())]));
             documents.find(|document| {
                 validate(document, &ValidationContext::default()).is_ok()
-                    && check_ignored_keys(document, &Default::default()) == Ok(Vec::new())
+                    && ignored_key_warnings(document).is_empty()
             })
         };
         let services: Vec<Service> =

@@ -73,8 +73,7 @@ catalogue! {
             => format!("{port} is tracked but not delivered, so its check passes although clients cannot reach it"),
             format!("add \"{port}\" to local_ports, unless the port is only for health checks");
 
-        /// A key is set where it has no effect. Such a key is accepted only if the cluster has
-        /// stored it before, or has no configuration yet.
+        /// A key is set where it has no effect.
         KeyIgnored "key_ignored" Warning [field] { field: String, applies_to: String }
             => format!("this key has no effect here, because it applies only to {applies_to}"),
             "remove this key";

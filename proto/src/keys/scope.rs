@@ -1,7 +1,7 @@
 //! The conditions under which keys have an effect.
 //!
 //! The replicated validation accepts these keys everywhere, because earlier releases did and all
-//! nodes must agree. The node that receives a change rejects them outside their scope
+//! nodes must agree. The node that receives a change warns about them outside their scope
 //! (`node/config/src/ignored_keys.rs`). A key that the replicated validation already rejects where
 //! it has no effect needs no scope.
 

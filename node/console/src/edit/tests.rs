@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 
 use komainu_cluster::state::{ValidationContext, validate};
 use komainu_config::document::parse;
-use komainu_config::ignored_keys::check_ignored_keys;
+use komainu_config::ignored_keys::ignored_key_warnings;
 use komainu_proto::admin::Problem;
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::keys::{TCP_KEYS, keys_of};
@@ -380,7 +380,7 @@ fn every_template_creates_a_valid_site_in_an_empty_cluster() {
         );
         let document = draft.unwrap_or_else(|errors| panic!("{}: {errors:?}", recipe.id)).document;
         assert_eq!(validate(&document, &ValidationContext::default()), Ok(Vec::new()), "{}", recipe.id);
-        assert_eq!(check_ignored_keys(&document, &Default::default()), Ok(Vec::new()), "{}", recipe.id);
+        assert_eq!(ignored_key_warnings(&document), [], "{}", recipe.id);
     }
 }
 

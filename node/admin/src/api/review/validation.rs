@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::{ConfigProblem, State, ValidationContext, validate};
-use komainu_config::ignored_keys::check_ignored_keys;
+use komainu_config::ignored_keys::ignored_key_warnings;
 use komainu_health::patterns;
 use komainu_http::{client_ca, proxy};
 use komainu_packet::lane::kernel::abi;
@@ -120,7 +120,7 @@ pub(super) fn validate_config(
     let of_backends = host::local_backend_errors(document, &facts.balancers);
     no_problems([of_backends, pattern_errors(), facts.subnet_problems].concat())
         .map_err(InvalidConfig::Settings)?;
-    warnings.extend(check_ignored_keys(document, state).map_err(InvalidConfig::Settings)?);
+    warnings.extend(ignored_key_warnings(document));
     // Check the custom lines first, because an error for the whole proxy configuration would not
     // identify the line.
     no_problems(proxy::config::custom_lines::custom_line_errors(document))
