@@ -43,6 +43,7 @@ scenarios! {
     delivery::vip_follows_programs_that_bind_to_it: xdp = Xdp, tc = Tc, af_packet = AfPacket;
     delivery::wildcard_programs_receive_only_the_configured_ports: af_packet = AfPacket, tc = Tc, xdp = Xdp;
     fencing::node_without_a_lease_is_fenced: tc = Tc, af_packet = AfPacket, xdp = Xdp;
+    fencing::fence_outlives_a_private_bpf_file_system: tc = Tc, af_packet = AfPacket, xdp = Xdp;
     other_filters::other_programs_do_not_bypass_komainu: tc = Tc, af_packet = AfPacket, xdp = Xdp;
     router::node_with_a_floating_ip_is_an_ordinary_router: tc = Tc, af_packet = AfPacket, xdp = Xdp;
     router::vip_is_an_address_of_its_interface_only: af_packet = AfPacket, tc = Tc, xdp = Xdp;

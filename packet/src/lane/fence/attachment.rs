@@ -3,6 +3,9 @@
 //! From Linux 6.6 on, tcx programs run before all `clsact` filters, and any of them can end the
 //! chain. The fence therefore uses a pinned tcx link at the head of the chain, behind only the main
 //! program. It is a `clsact` filter if the kernel has no tcx or the link cannot be pinned.
+//!
+//! A pinned link lasts only as long as its BPF file system. If that may disappear with the daemon, a
+//! `clsact` filter with the same program backs the link up. A filter belongs to the interface.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -22,6 +25,17 @@ pub(super) struct FenceAttachment {
     /// The tcx link, or `None` for a `clsact` filter.
     link: Option<Arc<BpfLink>>,
     state: Arc<AttachmentState>,
+    site: AttachmentSite,
+    backup_filter: BackupFilter,
+}
+
+/// The `clsact` filter that remains when a tcx link disappears with its BPF file system.
+#[derive(Debug)]
+enum BackupFilter {
+    NotNeeded,
+    Attached(Arc<AttachmentState>),
+    /// The kernel has rejected the filter, and the error has been logged.
+    Rejected,
 }
 
 impl FenceAttachment {
@@ -46,10 +60,13 @@ impl FenceAttachment {
             link.inspect_err(|error| tracing::debug!(%error, "failed to attach the fence through tcx")).ok()
         });
         let link = link.map(Arc::new);
+        let needs_backup_filter = link.is_some() && !pins::is_bpffs_permanent();
         let kind = match &link {
             Some(link) => {
-                // There is usually no filter to remove.
-                let _ = traffic_control::detach_vip_fencing_filter(ifindex, direction);
+                if !needs_backup_filter {
+                    // There is usually no filter to remove.
+                    let _ = traffic_control::detach_vip_fencing_filter(ifindex, direction);
+                }
                 AttachmentKind::TcxLink(Arc::downgrade(link))
             }
             None => {
@@ -58,7 +75,47 @@ impl FenceAttachment {
                 AttachmentKind::ClsactFilter
             }
         };
-        Ok(FenceAttachment { link, state: watcher.watch(site, kind) })
+        let state = watcher.watch(site.clone(), kind);
+        let mut attachment = FenceAttachment { link, state, site, backup_filter: BackupFilter::NotNeeded };
+        if needs_backup_filter {
+            attachment.attach_backup_filter(program, watcher);
+        }
+        Ok(attachment)
+    }
+
+    /// Attaches the backup filter again if it is needed and missing.
+    pub(super) fn restore_backup_filter(&mut self, program: BorrowedFd<'_>, watcher: &AttachmentWatcher) {
+        let is_missing = match &self.backup_filter {
+            BackupFilter::NotNeeded => false,
+            BackupFilter::Attached(state) => state.needs_repair(),
+            BackupFilter::Rejected => true,
+        };
+        if is_missing {
+            self.attach_backup_filter(program, watcher);
+        }
+    }
+
+    /// A failure is not fatal, because the link fences the VIPs for as long as the daemon exists.
+    fn attach_backup_filter(&mut self, program: BorrowedFd<'_>, watcher: &AttachmentWatcher) {
+        let site = &self.site;
+        self.backup_filter = match traffic_control::attach_vip_fencing_filter(
+            site.ifindex,
+            program,
+            site.direction,
+        ) {
+            Ok(()) => BackupFilter::Attached(watcher.watch(site.clone(), AttachmentKind::BackupFilter)),
+            Err(error) => {
+                if !matches!(self.backup_filter, BackupFilter::Rejected) {
+                    tracing::warn!(
+                        interface = site.interface,
+                        %error,
+                        "failed to attach a tc filter, and the BPF file system may disappear with the \
+                         daemon: after a crash, local programs may still send from a VIP on this interface"
+                    );
+                }
+                BackupFilter::Rejected
+            }
+        };
     }
 
     /// Returns whether another process has detached the program, or attached its own ahead of it.

@@ -85,8 +85,12 @@ impl AttachedFenceFilters {
         let Some(program) = program else { return Ok(()) };
         let mut result = Ok(());
         for filter @ (index, entry_point) in wanted {
-            if self.attached_hooks.get(&filter).is_some_and(|attached| !(reattach && attached.needs_repair()))
+            if let Some(attached) = self.attached_hooks.get_mut(&filter)
+                && !(reattach && attached.needs_repair())
             {
+                if reattach {
+                    attached.restore_backup_filter(program.fd(entry_point)?, &self.watcher);
+                }
                 continue;
             }
             let (fd, interface) = (program.fd(entry_point)?, snapshot.interface_name(index));

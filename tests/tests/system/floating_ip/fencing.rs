@@ -2,7 +2,9 @@
 //! and sends nothing from it.
 
 use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
@@ -19,7 +21,9 @@ use super::fixture::{
     start_with_local_delivery, unstarted_test_bed_without_backends, vips, wait_for_address_holder,
     wait_until_healthy, wait_until_served,
 };
+use super::other_filters::count_tcx_programs;
 use super::programs::WILDCARD_ADDRESSES;
+use super::router::run_command;
 
 /// The host that has a static neighbour entry for the VIP, which points to the node under test.
 const STALE_ARP_CLIENT_HOST: &str = "watch";
@@ -114,6 +118,56 @@ pub fn node_without_a_lease_is_fenced() {
         wait_for_address_holder(&bed, Some(&owner), &vips());
         wait_until_served(&bed, &old, &owner, &vips());
     }
+}
+
+/// In a container or under `ip netns exec`, the BPF file system and its pinned links disappear with
+/// the daemon and its monitor process.
+pub fn fence_outlives_a_private_bpf_file_system() {
+    let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::MostlyIdle);
+    let wrapper = bed.cluster.lab.dir().join("komainu-with-private-bpffs");
+    let script = format!(
+        "#!/bin/sh\nexec unshare --mount --propagation private \
+         sh -c 'mount -t bpf bpf /sys/fs/bpf && exec \"$0\" \"$@\"' {} \"$@\"\n",
+        bed.cluster.binary().display()
+    );
+    fs::write(&wrapper, script).unwrap();
+    fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
+    for node in BALANCER_NAMES {
+        bed.cluster.set_node_binary(node, Some(wrapper.clone()));
+        add_snat_to_vip_rules(bed.host(node));
+    }
+    start_with_local_delivery(&mut bed);
+
+    // In the last round, the owner is a daemon that has replaced the filters of a killed one.
+    for fault in [Fault::KilledWithMonitor, Fault::Killed, Fault::KilledWithMonitor] {
+        wait_until_healthy(&bed);
+        let old = bed.wait_for_owner();
+        wait_for_address_holder(&bed, Some(&old), &vips());
+        if matches!(fault, Fault::Killed) {
+            remove_egress_filters_and_wait_for_repair(bed.host(&old));
+        }
+        let probes = vips().map(|ip| FencingTestSockets::open(&bed, &old, ip));
+        probes.iter().for_each(FencingTestSockets::wait_until_all_paths_work);
+
+        fault.inject(&mut bed, &old);
+        bed.wait_for_owner_other_than(&old);
+        wait_for("the pinned links to disappear", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let count = count_tcx_programs(bed.host(&old));
+            if count == 0 { Ok(()) } else { Err(format!("{count} programs are attached")) }
+        })
+        .unwrap();
+        probes.iter().for_each(|probe| probe.assert_no_datagram_passes(&format!("{fault:?}")));
+        fault.repair(&mut bed, &old);
+    }
+}
+
+fn remove_egress_filters_and_wait_for_repair(node: &Host) {
+    run_command(node, "tc filter del dev eth0 egress");
+    wait_for("the daemon to restore its filter", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let filters = run_command(node, "tc filter show dev eth0 egress");
+        if filters.contains("komainu") { Ok(()) } else { Err(filters) }
+    })
+    .unwrap();
 }
 
 /// Adds an nftables SNAT rule for outgoing packets on the service interface. The rule matches the
@@ -212,11 +266,14 @@ impl FencingTestSockets {
         self.send_until_received("open: ", &VIP_DATAGRAM_LABELS);
     }
 
-    fn assert_fenced(&self, bed: &TestBed, when: &str) {
+    fn assert_no_datagram_passes(&self, when: &str) {
         let mut leaks = self.send_until_received("fenced: ", &NON_VIP_DATAGRAM_LABELS);
         leaks.retain(|path| !NON_VIP_DATAGRAM_LABELS.contains(&path.as_str()));
         assert!(leaks.is_empty(), "{when}: {} passed datagrams for {}: {leaks:?}", self.node, self.vip);
+    }
 
+    fn assert_fenced(&self, bed: &TestBed, when: &str) {
+        self.assert_no_datagram_passes(when);
         let target = SocketAddr::new(self.vip, HTTP_PORT);
         for client in [STALE_ARP_CLIENT_HOST, self.node.as_str()] {
             let response = bed.host(client).run_in_namespace(|| get(target, "/", NO_RESPONSE_WAIT));

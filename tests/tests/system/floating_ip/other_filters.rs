@@ -3,6 +3,7 @@
 use std::io::Error;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::process::Command;
 use std::time::Instant;
 
 use komainu_lab::Host;
@@ -15,6 +16,7 @@ use super::fixture::{BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, wait_for_address_ho
 use super::router::{BALANCED_PORT, floating_ip_with_nat_service, run_command};
 
 const BPF_PROG_LOAD: libc::c_long = 5;
+const BPF_PROG_QUERY: libc::c_long = 16;
 const BPF_LINK_CREATE: libc::c_long = 28;
 const BPF_PROG_TYPE_SCHED_CLS: u64 = 3;
 /// `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.
@@ -46,6 +48,21 @@ fn attach_program_that_ends_the_chain(host: &Host) -> [OwnedFd; 2] {
         TCX_HOOKS.map(|hook| {
             create_bpf_object(BPF_LINK_CREATE, &[program_and_interface, hook | BPF_F_BEFORE << 32])
         })
+    })
+}
+
+/// Returns the number of programs at the tcx hooks of `eth0`, which is 0 on a kernel without tcx.
+pub fn count_tcx_programs(host: &Host) -> u64 {
+    host.run_in_namespace(|| {
+        let ifindex = u64::from(nix::net::if_::if_nametoindex("eth0").unwrap());
+        let count = |hook: u64| {
+            let mut attributes = [ifindex | hook << 32, 0, 0, 0, 0, 0, 0, 0];
+            let size = size_of_val(&attributes);
+            // SAFETY: the attributes hold no pointer, and include every field that the kernel writes.
+            unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_QUERY, attributes.as_mut_ptr(), size) };
+            attributes[3]
+        };
+        TCX_HOOKS.into_iter().map(count).sum()
     })
 }
 
@@ -117,9 +134,15 @@ fn fence_survives_a_shaper_that_replaces_the_qdisc() {
     let mut bed = unstarted_test_bed();
     let owner = bed.form_cluster(floating_ip_with_nat_service);
     wait_for_address_holder(&bed, Some(&owner), &[vip(0)]);
-    for command in ["replace dev eth0 clsact", "del dev eth0 clsact", "add dev eth0 ingress"] {
-        run_command(bed.host(&owner), &format!("tc qdisc {command}"));
-    }
+    // If the fence has a backup filter, the daemon may restore the `clsact` qdisc between two commands.
+    wait_for("the qdisc to be replaced", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        run_command(bed.host(&owner), "tc qdisc replace dev eth0 clsact");
+        run_command(bed.host(&owner), "tc qdisc del dev eth0 clsact");
+        let add = || Command::new("tc").args(["qdisc", "add", "dev", "eth0", "ingress"]).output();
+        let output = bed.host(&owner).run_in_namespace(add).unwrap();
+        if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .unwrap();
     wait_until_service_works(&bed);
     assert_paused_owner_is_fenced(&bed, &owner);
 }

@@ -47,6 +47,9 @@ pub enum AttachmentKind {
     XdpLink(Weak<BpfLink>),
     TcxLink(Weak<BpfLink>),
     ClsactFilter,
+    /// A `clsact` filter of the fence behind a tcx link with the same program. Only the position of
+    /// the link matters.
+    BackupFilter,
 }
 
 /// Identifies one of our programs on an interface.
@@ -214,6 +217,11 @@ impl AttachmentWatcher {
                 let own = link.program_id()?;
                 let ids = tcx_program_ids(ifindex, direction)?;
                 (ids.into_iter().take_while(|id| *id != own).collect::<Vec<_>>(), Vec::new())
+            }
+            AttachmentKind::BackupFilter => {
+                let priority = traffic_control::VIP_FENCING_FILTER_PRIORITY;
+                let is_attached = traffic_control::preceding_filters(ifindex, direction, priority)?.is_some();
+                return Ok(if is_attached { Position::First } else { Position::Detached });
             }
             AttachmentKind::ClsactFilter => {
                 let priority = match role {

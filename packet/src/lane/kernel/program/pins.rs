@@ -10,6 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
+use nix::sys::stat::{major, minor};
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
@@ -22,6 +23,8 @@ use crate::netlink::traffic_control::Direction;
 const BPFFS_MOUNT_POINT: &str = "/sys/fs/bpf";
 /// Komainu's directory in the bpffs.
 pub const PIN_ROOT: &str = "/sys/fs/bpf/komainu";
+/// The inode number of the machine's initial PID namespace (`PROC_PID_INIT_INO`).
+const INITIAL_PID_NAMESPACE_INODE: u64 = 0xefff_fffc;
 
 /// Mounts the bpffs unless it is already mounted.
 ///
@@ -53,6 +56,27 @@ pub fn is_bpffs_mounted() -> bool {
 /// sandbox can cause this even if the mount is writable for other processes.
 pub fn is_bpffs_read_only() -> bool {
     statvfs(BPFFS_MOUNT_POINT).is_ok_and(|s| s.flags().contains(FsFlags::ST_RDONLY))
+}
+
+/// Returns whether pins are certain to outlive this process, because the machine's init process has
+/// mounted the same bpffs. A bpffs that exists only in a container or under `ip netns exec` is
+/// destroyed with the last process of its mount namespace, which detaches all pinned links.
+pub fn is_bpffs_permanent() -> bool {
+    let check = || -> io::Result<bool> {
+        // In any other PID namespace, process 1 can be killed together with this process.
+        Ok(std::fs::metadata("/proc/self/ns/pid")?.ino() == INITIAL_PID_NAMESPACE_INODE
+            && has_mount_of_device(
+                &String::from_utf8_lossy(&std::fs::read("/proc/1/mountinfo")?),
+                std::fs::metadata(BPFFS_MOUNT_POINT)?.dev(),
+            ))
+    };
+    check().unwrap_or(false)
+}
+
+/// Returns whether a mount table in the format of proc_pid_mountinfo(5) has the file system `device`.
+fn has_mount_of_device(mount_table: &str, device: u64) -> bool {
+    let device = format!("{}:{}", major(device), minor(device));
+    mount_table.lines().any(|line| line.split(' ').nth(2) == Some(&device))
 }
 
 /// Returns the pin directory for the calling thread's network namespace. The directory may not
@@ -177,5 +201,20 @@ pub fn remove_defunct_links() {
             }
         }
         let _ = std::fs::remove_dir(directory.path());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sys::stat::makedev;
+
+    use super::*;
+
+    #[test]
+    fn another_bpffs_at_the_same_path_is_not_the_mounted_one() {
+        let table = "24 29 0:22 / /sys rw shared:7 - sysfs sysfs rw\n\
+                     35 24 0:300 / /sys/fs/bpf rw shared:11 - bpf bpf rw,mode=700\n";
+        assert!(has_mount_of_device(table, makedev(0, 300)));
+        assert!(!has_mount_of_device(table, makedev(0, 30)));
     }
 }
