@@ -615,7 +615,7 @@ fn fill_file_system(path: &Path) -> Result<()> {
 }
 
 /// Flips random bits in all files under `dir`, and returns the number of flips.
-fn corrupt_files(dir: &Path, seed: u64) -> Result<u64> {
+pub(super) fn corrupt_files(dir: &Path, seed: u64) -> Result<u64> {
     let mut changed = 0;
     let mut x = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     for entry in fs::read_dir(dir)? {

@@ -9,7 +9,10 @@
 //!   simulates slow disks and wrong clocks.
 //! - [`round`] runs a case once and takes the measurements.
 //! - [`report`] writes `target/chaos/results.json`, and [`results_page`] writes `target/chaos/failover.md`.
+//! - [`administrator`] and [`store`] make changes and damage stores, for the tests that check that no
+//!   change is lost.
 
+pub mod administrator;
 pub mod case;
 pub mod cluster_type;
 pub mod fault;
@@ -21,6 +24,7 @@ pub mod product;
 pub mod report;
 pub mod results_page;
 pub mod round;
+pub mod store;
 
 pub use case::ChaosCase;
 pub use cluster_type::ClusterType;

@@ -15,6 +15,7 @@ use nix::sys::signal::Signal;
 
 use crate::traffic::start_web_with_lenient_checks;
 
+mod damaged_stores;
 mod last_of_three;
 mod missed_announcements;
 mod slow_disks;

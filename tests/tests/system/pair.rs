@@ -1,7 +1,10 @@
 //! Two balancers without a witness: when a node enters standalone mode, when it waits, and how the
 //! two rejoin.
 
+mod conflicts;
 mod double_faults;
+pub mod fixture;
+mod newer_state;
 
 use std::time::{Duration, Instant};
 
@@ -265,22 +268,15 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
         .any(|c| c.received_at >= healed && c.received_at <= healed + MAX_SPLIT_BRAIN_DURATION);
     assert!(announced, "{winner} did not announce the VIP");
 
-    // The changes made on the losing node are saved and reported, and can be applied again.
+    // The changes made on the losing node are kept and reported, and can be restored.
     let mine = usize::from(loser == "lb2");
-    assert!(!has_service(&bed, &loser, &services[mine]) && has_service(&bed, &winner, &services[1 - mine]));
-    let status = bed
-        .cluster
-        .wait_for_status(&loser, "a warning about the saved changes", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
-            s.has_warning("changes_set_aside")
+    bed.cluster
+        .wait_for_status(&loser, "a warning about the conflict", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
+            s.has_warning("state_conflict")
         })
         .unwrap();
-    let file = status.warning("changes_set_aside").unwrap().subject.clone();
-    let events = |node: &str| bed.cluster.cli_expect_success(node, &["events"]).unwrap().stdout;
-    wait_for("an event about the saved changes", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        if events(&winner).contains(&file) { Ok(()) } else { Err(events(&winner)) }
-    })
-    .unwrap();
-    bed.cluster.cli_expect_success(&loser, &["apply", "-f", &file]).unwrap();
+    assert!(!has_service(&bed, &loser, &services[mine]) && has_service(&bed, &winner, &services[1 - mine]));
+    bed.cluster.cli_expect_success(&loser, &["conflict", "--restore", "--yes"]).unwrap();
     assert!(has_service(&bed, &loser, &services[mine]));
     assert_eq!(bed.wait_for_owner(), winner);
 }

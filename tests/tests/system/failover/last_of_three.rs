@@ -73,6 +73,6 @@ fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
         if document.contains("weight = 7") { Ok(()) } else { Err(document) }
     })
     .unwrap();
-    let aside = std::fs::read_dir(bed.cluster.data_dir_path(&owner).join("aside")).unwrap();
-    assert_eq!(aside.count(), 1, "the returning node should have saved its old state");
+    // The returning nodes have no change that the survivor lacks.
+    crate::pair::fixture::assert_no_conflict(&bed);
 }

@@ -1,23 +1,12 @@
 //! A pair that must change its owner or its leader while it already has another fault.
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config};
+use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_tests::{GROUP_NAME, TestBed, standard_web_cluster_config};
 
+use super::fixture::unstarted_pair;
 use super::partition_balancers;
 use crate::cluster::SmallDisk;
-use crate::readiness::fixture::LONG_LEASE_TIMING_TOML;
-
-fn unstarted_pair() -> TestBed {
-    let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };
-    let bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, topology);
-    let gateway = format!("gateway = \"{}\"", bed.client().ipv4_address(SERVICE_SEGMENT));
-    for node in ["lb1", "lb2"] {
-        bed.cluster.append_node_config(node, LONG_LEASE_TIMING_TOML).unwrap();
-        bed.cluster.append_to_config_table(node, "service", &gateway).unwrap();
-    }
-    bed
-}
 
 /// Waits until `node` is the leader and holds the group's lease, and checks that it keeps serving
 /// for longer than a lease of an earlier term could last.

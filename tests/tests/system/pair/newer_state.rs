@@ -1,0 +1,121 @@
+//! Only one node of a pair has the administrators' latest changes, or the only remaining state. That
+//! state must survive, whichever node leads.
+
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status};
+use komainu_lab::standard::HTTP_PORT;
+use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_tests::chaos::store::{revert_to_snapshot, take_snapshot};
+use komainu_tests::pki::CertificateAuthority;
+use komainu_tests::{TestBed, standard_web_cluster_config};
+
+use super::fixture::{
+    administrator, assert_no_conflict, cut_power, force_standalone_mode, reunite_pair, split_pair,
+    start_pair_with_users, unstarted_pair, wait_for_standalone_term, wait_for_state, wait_until_served,
+};
+use super::{partition_balancers, wait_for_standalone_mode};
+
+/// The port of the service that only the newer state has.
+const SHOP_PORT: u16 = 8081;
+
+/// Regression test: the outdated node won by the parity of its term. The survivor's service and
+/// user vanished, and a removed administrator returned.
+#[test]
+fn changes_of_the_survivor_remain_when_the_outdated_node_boots_first() {
+    let mut bed = start_pair_with_users(&["alice"]);
+    // lb1 starts timelines in even terms and lb2 in odd terms. The node that matches the current
+    // term therefore starts the higher timeline.
+    let is_even = bed.cluster.status("lb1").unwrap().cluster.term.is_multiple_of(2);
+    let [outdated, survivor] = if is_even { ["lb1", "lb2"] } else { ["lb2", "lb1"] };
+    bed.cluster.kill_daemon_and_monitor(outdated);
+    let survivor_term = wait_for_standalone_term(&bed, survivor);
+    let admin = administrator(&bed, survivor);
+    admin.add_service("shop", SHOP_PORT).unwrap();
+    admin.add_user("bob").unwrap();
+    admin.remove_user("alice").unwrap();
+    wait_until_served(&bed, SHOP_PORT);
+
+    cut_power(&mut bed);
+    bed.cluster.start(outdated).unwrap();
+    let outdated_term = wait_for_standalone_term(&bed, outdated);
+    assert!(outdated_term > survivor_term, "the outdated node should have the higher timeline");
+    bed.cluster.start(survivor).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    wait_for_state(&bed, &["shop", "bob"], &["alice"]);
+    wait_until_served(&bed, SHOP_PORT);
+    assert_no_conflict(&bed);
+}
+
+/// Regression test: the newer service vanished without a copy, and the cluster reported "healthy".
+#[test]
+fn newer_service_remains_when_a_node_boots_first_from_an_old_snapshot() {
+    let mut bed = start_pair_with_users(&[]);
+    take_snapshot(&bed.cluster, "lb2").unwrap();
+    administrator(&bed, "lb1").add_service("shop", SHOP_PORT).unwrap();
+    wait_until_served(&bed, SHOP_PORT);
+
+    cut_power(&mut bed);
+    revert_to_snapshot(&bed.cluster, "lb2").unwrap();
+    bed.cluster.start("lb2").unwrap();
+    wait_for_standalone_mode(&bed, "lb2", true);
+    wait_for_state(&bed, &["web"], &["shop"]);
+    bed.cluster.start("lb1").unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    wait_for_state(&bed, &["web", "shop"], &[]);
+    wait_until_served(&bed, SHOP_PORT);
+    assert_no_conflict(&bed);
+}
+
+/// Regression test: certificates and users did not count as changes, so they vanished without a
+/// warning.
+#[test]
+fn certificate_and_user_removal_on_the_rejoining_node_are_adopted() {
+    let mut bed = start_pair_with_users(&["alice", "bob"]);
+    let [_, rejoining] = split_pair(&mut bed);
+    let admin = administrator(&bed, rejoining);
+    admin.add_certificate("shop", &CertificateAuthority::new("shop CA")).unwrap();
+    admin.remove_user("alice").unwrap();
+
+    reunite_pair(&bed);
+    wait_for_state(&bed, &["shop", "bob"], &["alice"]);
+    wait_until_served(&bed, HTTP_PORT);
+    assert_no_conflict(&bed);
+}
+
+/// Restarts the standby while the cluster network is down, and then kills the owner. The standby
+/// hears the owner's new timeline on the service network, but cannot fetch the owner's state.
+/// Returns the standby's name.
+fn kill_owner_while_the_standby_rejoins(policy: &str) -> (TestBed, String) {
+    let mut bed = unstarted_pair();
+    for node in ["lb1", "lb2"] {
+        bed.cluster.append_to_config_table(node, "cluster", &format!("pair = \"{policy}\"")).unwrap();
+    }
+    let owner = bed.form_cluster(standard_web_cluster_config);
+    let standby = bed.other_balancer(&owner);
+    partition_balancers(&bed, &[CLUSTER_SEGMENT]);
+    assert!(bed.cluster.terminate(&standby, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
+    wait_for_standalone_mode(&bed, &owner, true);
+    let hears_standby = |s: &Status| s.cluster.members.iter().any(|m| m.name == standby && m.alive);
+    let limit = CLUSTER_STATE_WAIT_TIMEOUT;
+    bed.cluster
+        .wait_for_status(&owner, "the standby to be unreachable", limit, |s| !hears_standby(s))
+        .unwrap();
+    bed.cluster.start(&standby).unwrap();
+    bed.cluster.wait_for_status(&owner, "the standby to start rejoining", limit, hears_standby).unwrap();
+    bed.cluster.kill_daemon_and_monitor(&owner);
+    (bed, standby)
+}
+
+/// Regression test: the standby erased its store before it had a replacement, and knew no service.
+#[test]
+fn rejoining_standby_takes_over_from_its_old_store() {
+    let (bed, standby) = kill_owner_while_the_standby_rejoins("availability");
+    wait_for_standalone_mode(&bed, &standby, true);
+    wait_until_served(&bed, HTTP_PORT);
+}
+
+#[test]
+fn rejoining_standby_can_be_forced_to_serve_from_its_old_store() {
+    let (bed, standby) = kill_owner_while_the_standby_rejoins("safety");
+    force_standalone_mode(&bed, &standby);
+    wait_until_served(&bed, HTTP_PORT);
+}
