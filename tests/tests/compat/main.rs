@@ -13,6 +13,7 @@ mod http;
 mod members;
 mod restored_nodes;
 mod settings;
+mod standalone_upgrade;
 mod upgrade;
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
