@@ -28,7 +28,7 @@ ARM64 := aarch64-unknown-linux-gnu
 BUILD_ARM64 := cargo build --package komainu-node --target $(ARM64) --config 'target.$(ARM64).linker="aarch64-linux-gnu-gcc"'
 PLATFORMS ?= debian12,debian13,debian12-arm64,debian13-arm64-16k
 
-.PHONY: help setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos fault-matrix soak sim differential fuzz lines clean
+.PHONY: help setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim differential fuzz lines clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -244,7 +244,13 @@ chaos: ## inject machine, network, memory and disk failures and compare with kee
 	$(AS_ROOT) target/release/chaos $(if $(CASES),--cases $(CASES)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	    $(if $(LANES),--lanes $(LANES)) $(if $(CLUSTERS),--clusters $(CLUSTERS)) $(if $(PROFILE),--profile $(PROFILE)) \
 	    $(if $(PEERS),--peers $(PEERS)) $(ARGS)
-	$(if $(CASES)$(ARGS),,$(MAKE) fault-matrix)
+	$(if $(CASES)$(ARGS),,$(MAKE) random-faults && $(MAKE) fault-matrix)
+
+random-faults: ## inject random, overlapping faults while administrators make changes, for MINUTES (5) from SEED (1); ONLY=availability|safety|witness (needs root or sudo)
+	@deploy/setup.sh test
+	cargo build --workspace --bin komainu --test random_faults
+	KOMAINU_RANDOM_SEED=$(SEED) $(if $(MINUTES),KOMAINU_RANDOM_MINUTES=$(MINUTES)) \
+	    cargo test --workspace --test random_faults -- --ignored --nocapture --test-threads 3 $(ONLY)
 
 fault-matrix: ## inject each partial failure into each topology and mode; CELLS=Routed,Ipv6 selects cells, and JOBS=N (3 per CPU) run at a time (needs root or sudo)
 	@deploy/setup.sh test
