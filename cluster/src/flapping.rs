@@ -124,7 +124,8 @@ mod tests {
                 role: Role::Balancer,
                 address: format!("192.0.2.{id}:7800").parse().expect("the address should be valid"),
             };
-            state.members = [1, 2].map(|id| Member { raft_id: id, node: node(id), voter: true }).to_vec();
+            state.members =
+                [1, 2].map(|id| Member { raft_id: id, node: node(id), voter: true, format: 0 }).to_vec();
             let mut document = three_backend_document();
             document.groups[0].prefer = Some("lb1".to_owned());
             document.groups[0].preempt = true;

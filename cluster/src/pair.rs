@@ -21,15 +21,13 @@
 //!
 //! Each timeline has its own range of log indexes and epochs, and a higher timeline has higher
 //! ranges, so both remain comparable across timelines. When two timelines meet, the lower one
-//! yields.
+//! yields. That decides only which node leads: the other node rejoins and offers its state, so that
+//! none of its changes are lost.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use komainu_proto::domain::{Document, NodeId};
-
-use crate::state::Revision;
+use crate::rules::SafetyRule;
 use crate::time::Instant;
 use crate::timing::Timing;
 
@@ -75,26 +73,6 @@ pub struct ProbeResult {
     pub claimed_address: Option<IpAddr>,
 }
 
-/// A node may have to abandon its log history (timeline) after a partition. These are the
-/// configuration changes that it would lose. They are saved for the operator.
-#[derive(Clone, Debug, PartialEq)]
-pub struct DiscardedConfigChanges {
-    /// The ID of the log history (timeline) that is being abandoned.
-    pub abandoned_log_history_id: u64,
-    /// The node whose log history continues after the partition.
-    pub surviving_node: NodeId,
-    /// The ID of the log history (timeline) that continues after the partition.
-    pub surviving_log_history_id: u64,
-    /// The last configuration revision before the two Raft logs diverged, according to this node's
-    /// log. It is `None` if this node was not in standalone mode and so cannot tell.
-    pub base_revision: Option<u64>,
-    /// The configuration changes after `base_revision`, oldest first. Empty if only administrative
-    /// states were changed.
-    pub changes: Vec<Arc<Revision>>,
-    /// The cluster configuration including all changes, as `export` would have shown it.
-    pub document: Document,
-}
-
 /// Returns how long a peer must be unreachable before the survivor continues without it. By then
 /// the peer's leases have expired, and a three-node cluster would have started an election.
 pub fn peer_loss_timeout(timing: &Timing) -> Duration {
@@ -129,6 +107,9 @@ pub fn next_standalone_raft_term(term: u64, place: u64, nodes: u64) -> u64 {
     // even or only odd Raft terms.
     let cycle = nodes.next_multiple_of(2).max(2);
     let next = term + 1;
+    if SafetyRule::TimelineParity.is_disabled() {
+        return next;
+    }
     next + (place + cycle - next % cycle) % cycle
 }
 

@@ -16,7 +16,13 @@ pub struct PriorityMutex<T> {
     /// A pthread mutex must not move.
     raw: Box<UnsafeCell<libc::pthread_mutex_t>>,
     value: UnsafeCell<T>,
+    /// Work of another thread that the simulator inserts, and the number of locks that come first.
+    #[cfg(any(test, feature = "sim"))]
+    deferred_work: UnsafeCell<Option<(u64, DeferredWork<T>)>>,
 }
+
+#[cfg(any(test, feature = "sim"))]
+type DeferredWork<T> = Box<dyn FnOnce(&mut T) + Send>;
 
 // SAFETY: only the thread that holds the lock can reach the value, as with `std::sync::Mutex`.
 unsafe impl<T: Send> Sync for PriorityMutex<T> {}
@@ -37,7 +43,12 @@ impl<T> PriorityMutex<T> {
                 libc::pthread_mutexattr_destroy(attributes.as_mut_ptr());
             }
         }
-        PriorityMutex { raw, value: UnsafeCell::new(value) }
+        PriorityMutex {
+            raw,
+            value: UnsafeCell::new(value),
+            #[cfg(any(test, feature = "sim"))]
+            deferred_work: UnsafeCell::new(None),
+        }
     }
 
     /// Waits for the lock. A thread that already holds it waits forever.
@@ -45,7 +56,39 @@ impl<T> PriorityMutex<T> {
         // SAFETY: the mutex is initialised, and its box keeps it in place.
         let error = unsafe { libc::pthread_mutex_lock(self.raw.get()) };
         assert_eq!(error, 0, "failed to lock a mutex");
-        PriorityMutexGuard { mutex: self, stays_on_thread: PhantomData }
+        let guard = PriorityMutexGuard { mutex: self, stays_on_thread: PhantomData };
+        #[cfg(any(test, feature = "sim"))]
+        let guard = guard.after_deferred_work(|locks| std::mem::replace(locks, locks.saturating_sub(1)) == 0);
+        guard
+    }
+}
+
+/// Lets the simulator run another thread's work between two locks.
+#[cfg(any(test, feature = "sim"))]
+impl<T> PriorityMutex<T> {
+    /// Runs `work` when the mutex has been locked `skipped_locks` more times and is locked again.
+    pub(crate) fn defer_work(&self, skipped_locks: u64, work: impl FnOnce(&mut T) + Send + 'static) {
+        *self.lock().deferred_work() = Some((skipped_locks, Box::new(work)));
+    }
+
+    /// Runs any deferred work now.
+    pub(crate) fn run_deferred_work(&self) {
+        self.lock().after_deferred_work(|_| true);
+    }
+}
+
+#[cfg(any(test, feature = "sim"))]
+impl<T> PriorityMutexGuard<'_, T> {
+    fn deferred_work(&mut self) -> &mut Option<(u64, DeferredWork<T>)> {
+        // SAFETY: this guard holds the lock.
+        unsafe { &mut *self.mutex.deferred_work.get() }
+    }
+
+    fn after_deferred_work(mut self, is_due: impl FnOnce(&mut u64) -> bool) -> Self {
+        if let Some((_, work)) = self.deferred_work().take_if(|(locks, _)| is_due(locks)) {
+            work(&mut self);
+        }
+        self
     }
 }
 

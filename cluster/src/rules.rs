@@ -52,11 +52,49 @@ pub enum SafetyRule {
     /// The leader's lease is no longer than the lease in the timing settings of the voters that it
     /// relies on.
     VoterTiming,
+    /// A node ignores a grant that is older than its knowledge of the leader's election.
+    FreshGrant,
+
+    // The remaining rules concern standalone mode and lost stores.
+    /// A node enters standalone mode only after a probe has found no other host on its VIPs.
+    ProbeFirst,
+    /// The two nodes of a pair never start timelines with the same number.
+    TimelineParity,
+    /// A node gives up its timeline when a higher one answers its heartbeats.
+    YieldToHigher,
+    /// A node that has yielded does not activate a timeline that it was still writing.
+    YieldIsFinal,
+    /// With `pair = "safety"`, a node continues alone only after its peer has stopped cleanly.
+    CleanStopOnly,
+    /// A node that is starting a timeline does not report a clean stop.
+    NoCleanStopWhileStarting,
+    /// A node does not lead while it hears a serving node that cannot hear it.
+    DeferToDeafPeer,
+    /// A node keeps its state until the replacement is on disk, and can take over from that state.
+    KeepUntilReplaced,
+    /// A node offers its former state to the cluster, if the cluster lacks one of its changes.
+    OfferState,
+    /// The cluster adopts an offered state that has all of the cluster's changes.
+    AdoptNewer,
+    /// The cluster keeps an offered state that conflicts with its own.
+    KeepConflict,
+    /// Access that either side of a conflict has removed stays removed.
+    RemovedAccess,
+    /// Two histories do not use one revision number for different configurations.
+    UniqueRevisions,
+    /// A node rejoins if it has applied entries that the leader's log lacks.
+    DetectDivergence,
+    /// A node keeps its last good state beside its store.
+    LastGoodState,
+    /// A node that had data does not help to found an empty cluster.
+    NoEmptyFounding,
+    /// A node recovers the cluster from its own state only while it hears every member.
+    RecoverWithAll,
 }
 
 impl SafetyRule {
     /// All rules.
-    pub const ALL: [SafetyRule; 18] = [
+    pub const ALL: [SafetyRule; 36] = [
         SafetyRule::QuorumLease,
         SafetyRule::Promise,
         SafetyRule::StartWait,
@@ -75,7 +113,31 @@ impl SafetyRule {
         SafetyRule::FlowsOfAll,
         SafetyRule::ReadyOwner,
         SafetyRule::VoterTiming,
+        SafetyRule::FreshGrant,
+        SafetyRule::ProbeFirst,
+        SafetyRule::TimelineParity,
+        SafetyRule::YieldToHigher,
+        SafetyRule::YieldIsFinal,
+        SafetyRule::CleanStopOnly,
+        SafetyRule::NoCleanStopWhileStarting,
+        SafetyRule::DeferToDeafPeer,
+        SafetyRule::KeepUntilReplaced,
+        SafetyRule::OfferState,
+        SafetyRule::AdoptNewer,
+        SafetyRule::KeepConflict,
+        SafetyRule::RemovedAccess,
+        SafetyRule::UniqueRevisions,
+        SafetyRule::DetectDivergence,
+        SafetyRule::LastGoodState,
+        SafetyRule::NoEmptyFounding,
+        SafetyRule::RecoverWithAll,
     ];
+
+    /// Returns whether the rule matters only if histories can diverge.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn concerns_histories(self) -> bool {
+        self as usize >= SafetyRule::ProbeFirst as usize
+    }
 
     /// Returns whether a simulation on this thread has disabled the rule.
     #[cfg(any(test, feature = "sim"))]

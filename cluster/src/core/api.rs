@@ -6,8 +6,7 @@ use komainu_proto::domain::NodeId;
 use raft::eraftpb::Message;
 
 use crate::api::NodeIdentity;
-use crate::pair::DiscardedConfigChanges;
-use crate::raft::StoreWrite;
+use crate::raft::{StateCopy, StoreWrite};
 use crate::state::{Command, CommandOutcome, Rejection};
 use crate::time::Instant;
 
@@ -134,8 +133,6 @@ pub enum Output {
         /// `true` starts probing and `false` stops it.
         enabled: bool,
     },
-    /// Saves configuration changes to disk, because this node will discard them to rejoin the
-    /// cluster. Call [`super::RaftStateMachine::handle_discarded_config_save_result`] afterwards. This node holds
-    /// no leases in the meantime.
-    DiscardedConfigChanges(Box<DiscardedConfigChanges>),
+    /// Replaces the last good state on disk. Nothing waits for this, and a newer state may overtake it.
+    SaveLastGoodState(StateCopy),
 }

@@ -1,7 +1,7 @@
 //! Bootstraps a new cluster.
 //!
 //! Nodes with empty stores discover each other through heartbeats. When a majority of the
-//! configured nodes is present and none of them has a store, each node supports the present node
+//! configured nodes is present and none of them has or had a store, each node supports the present node
 //! with the lowest id as the founder. It keeps that choice while the chosen node sends heartbeats.
 //! If the chosen node supports a lower id, its supporters switch to that id too.
 //!
@@ -18,7 +18,8 @@ use raft::eraftpb::{ConfState, HardState};
 
 use super::replica::{Replica, new_raft};
 use crate::lease::PeerView;
-use crate::state::{Change, Command, Member, State};
+use crate::rules::SafetyRule;
+use crate::state::{Change, Command, State};
 
 /// The nodes choose one node to create the cluster (the founder), and replace it if it is
 /// unreachable for this long. Two clusters never merge automatically, so the timeout far exceeds
@@ -46,9 +47,13 @@ impl BootstrapNodeElection {
         let configured_peer = |p: &PeerView| replica.config.peers.iter().any(|c| c.id == p.identity.id);
         // Keep waiting for the node that creates the cluster even if it is briefly unreachable.
         // That node may have stalled, and will admit this node when it resumes.
-        let founded = lease_core.peers().filter(configured_peer).any(|p| {
-            p.cluster_id != 0 && (p.alive || p.since_last_heartbeat < BOOTSTRAP_NODE_UNREACHABLE_TIMEOUT)
-        });
+        // A node that had a store also proves that a cluster exists.
+        let had_store = |copy: Option<u64>| copy.is_some() && !SafetyRule::NoEmptyFounding.is_disabled();
+        let founded = had_store(replica.state_copies.best_index())
+            || lease_core.peers().filter(configured_peer).any(|p| {
+                (p.cluster_id != 0 || had_store(p.state_copy_index))
+                    && (p.alive || p.since_last_heartbeat < BOOTSTRAP_NODE_UNREACHABLE_TIMEOUT)
+            });
         let present: Vec<_> = lease_core.peers().filter(configured_peer).filter(|p| p.alive).collect();
         if founded {
             lease_core.set_chosen_bootstrap_node(None);
@@ -81,7 +86,7 @@ impl BootstrapNodeElection {
 /// Creates a cluster with this node as its only voter.
 pub(super) fn create_cluster(replica: &mut Replica) {
     replica.cluster_id = replica.raft_id.0;
-    let member = Member { raft_id: replica.raft_id.0, node: replica.config.identity.clone(), voter: true };
+    let member = replica.own_member_entry(replica.raft_id);
     let mut state = State::default();
     state
         .apply(

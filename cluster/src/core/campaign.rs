@@ -40,6 +40,7 @@ impl Campaign {
         }
         if lease_core.winning_node_and_log_history().is_some()
             || lease_core.is_barred_from_voting()
+            || lease_core.rival(replica.now.monotonic).is_some()
             || solo.must_probe_before_resuming(replica)
         {
             return None;

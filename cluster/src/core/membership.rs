@@ -49,7 +49,8 @@ impl Membership {
             return propose_conf_change(replica, ConfChangeType::RemoveNode, id, change);
         }
         let put = |p: &PeerView, voter| {
-            let member = Member { raft_id: p.raft_id.0, node: (*p.identity).clone(), voter };
+            let member =
+                Member { raft_id: p.raft_id.0, node: (*p.identity).clone(), voter, format: p.format };
             Change::MemberPut { member }
         };
         if let Some(p) = present.iter().find(|p| should_promote_to_voter(replica, p)) {
@@ -134,7 +135,7 @@ fn should_admit_peer(replica: &Replica, p: &PeerView) -> bool {
 }
 
 /// Returns the next correction to the replicated member list. The list must match the Raft
-/// configuration, and the name, role and address that each node reports.
+/// configuration, and the name, role, address and format that each node reports.
 fn next_member_list_update(replica: &Replica, present: &[PeerView]) -> Option<Change> {
     let members = &replica.applied_state.members;
     // Entering standalone mode drops the other nodes from the Raft configuration without a Raft
@@ -148,13 +149,14 @@ fn next_member_list_update(replica: &Replica, present: &[PeerView]) -> Option<Ch
         return Some(Change::MemberRemove { raft_id: departed.raft_id });
     }
     members.iter().find_map(|m| {
-        let reported_identity = if m.raft_id == replica.raft_id.0 {
-            &replica.config.identity
+        let reported = if m.raft_id == replica.raft_id.0 {
+            replica.own_member_entry(replica.raft_id)
         } else {
-            &present.iter().find(|p| p.raft_id.0 == m.raft_id)?.identity
+            let peer = present.iter().find(|p| p.raft_id.0 == m.raft_id)?;
+            Member { node: (*peer.identity).clone(), format: peer.format, ..m.clone() }
         };
-        (*reported_identity != m.node)
-            .then(|| Change::MemberPut { member: Member { node: reported_identity.clone(), ..m.clone() } })
+        let member = Member { voter: m.voter, ..reported };
+        (member != *m).then_some(Change::MemberPut { member })
     })
 }
 

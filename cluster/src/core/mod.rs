@@ -50,6 +50,9 @@
 //! | `health_states`, `initial_health` | the replicated health states of backends |
 //! | `bootstrap` | bootstrapping a new cluster |
 //! | `standalone`, `pair_status` | entering and leaving standalone mode |
+//! | `state_copies` | copies of the state outside the log, and offering them to the leader |
+//! | `divergence` | logs that have diverged on one timeline, after a restore from backup |
+//! | `recovery` | continuing when too few stores are left for a quorum |
 
 mod api;
 mod bootstrap;
@@ -57,6 +60,7 @@ mod busy_records;
 mod campaign;
 mod disk;
 mod disk_latency;
+mod divergence;
 mod election;
 mod health_states;
 mod idle;
@@ -66,9 +70,11 @@ mod lost_entries;
 mod membership;
 mod pair_status;
 mod raft_core;
+mod recovery;
 mod replica;
 mod requests;
 mod standalone;
+mod state_copies;
 mod transfer;
 mod votes;
 

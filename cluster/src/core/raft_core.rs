@@ -1,18 +1,21 @@
 //! The Raft state machine. It dispatches each event to the other core modules, and runs them until
 //! no work is left.
 
+mod new_log;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_proto::domain::{BackendId, NodeId, Role};
-use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{SnapshotStatus, StateRole};
 
 use super::api::{ClockReading, Output, PendingRequestId, Request, RequestError};
-use super::bootstrap::{self, BootstrapNodeElection};
+use super::bootstrap::BootstrapNodeElection;
 use super::campaign::Campaign;
+use super::divergence;
 use super::election::ElectionTimer;
 use super::health_states::{self, HealthStateTracker};
 use super::idle;
@@ -20,9 +23,11 @@ use super::leadership::Leadership;
 use super::lost_entries;
 use super::membership::Membership;
 use super::pair_status::TwoNodeClusterStatus;
+use super::recovery::Recovery;
 use super::replica::{Replica, StartError, decode_command};
 use super::requests::PendingRequests;
-use super::standalone::{self, StandaloneTracker, StandaloneTransition};
+use super::standalone::{self, StandaloneTracker};
+use super::state_copies;
 use super::transfer::LeadershipTransfer;
 use super::votes::VoteTracker;
 use crate::config::Config;
@@ -30,8 +35,8 @@ use crate::director::{OwnershipDecision, OwnershipDirector};
 use crate::lease::{GroupOwnerAssignment, LeaseStateMachine};
 use crate::pair::ProbeResult;
 use crate::priority_mutex::PriorityMutex;
-use crate::raft::{Log, RaftId, RestoredStore, StoreWrite};
-use crate::state::{AUTOMATIC_CHANGE_AUTHOR, Change, Command, CommandOutcome, Rejection, State, Timers};
+use crate::raft::{RaftId, RestoredStore, StateCopies, StoreWrite};
+use crate::state::{Change, Command, CommandOutcome, Rejection, StandaloneCause, State, Timers};
 use crate::time::Instant;
 
 /// A node that is shutting down stops waiting for peers that have been unreachable for this long.
@@ -40,9 +45,6 @@ use crate::time::Instant;
 const SHUTDOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a proposed change that has not been applied yet is proposed again.
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// A rejoining node derives its new Raft id from the IDs of its old and new Raft log histories. It
-/// shifts the old ID left by this many bits before combining the two.
-const OLD_LOG_HISTORY_ID_SHIFT: u32 = 32;
 
 /// The state machine for Raft, ownership decisions and membership. See the [module
 /// documentation](super).
@@ -61,6 +63,7 @@ pub struct RaftStateMachine {
     last_proxy_down_proposal_at: Option<Instant>,
     bootstrap_node_election: BootstrapNodeElection,
     standalone_tracker: StandaloneTracker,
+    recovery: Recovery,
 }
 
 impl RaftStateMachine {
@@ -72,9 +75,11 @@ impl RaftStateMachine {
     pub fn start(
         config: Config,
         restored: Option<RestoredStore>,
+        copies: StateCopies,
         now: ClockReading,
     ) -> Result<RaftStateMachine, StartError> {
-        let replica = Replica::start(config, restored, now)?;
+        let is_retired = restored.as_ref().is_some_and(|store| store.is_retired);
+        let replica = Replica::start(config, restored, copies, now)?;
         let config = &replica.config;
         let election =
             ElectionTimer::new(config.timing, config.identity.role, config.election_seed, now.monotonic);
@@ -92,7 +97,13 @@ impl RaftStateMachine {
             last_proxy_down_proposal_at: None,
             bootstrap_node_election: BootstrapNodeElection::default(),
             standalone_tracker: StandaloneTracker::default(),
+            recovery: Recovery::default(),
         };
+        if is_retired {
+            core.continue_without_store();
+        } else if core.replica.is_standalone() {
+            core.replica.lock_lease_state_machine().begin_standalone_log_history();
+        }
         core.update_cluster_state_timers(Some(now.unix_time_ms));
         core.update_lease_state_machine(true);
         core.run_until_idle();
@@ -110,6 +121,27 @@ impl RaftStateMachine {
     /// Returns the replicated state that this node has applied.
     pub fn applied_state(&self) -> &Arc<State> {
         &self.replica.applied_state
+    }
+
+    /// Returns this node's copy of the state, while it has no store.
+    pub fn state_copy(&self) -> Option<&Arc<State>> {
+        self.replica.own_state().filter(|_| self.is_store_empty())
+    }
+
+    /// Returns whether this node has a copy of the state with changes that the cluster lacks.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn has_state_to_offer(&self) -> bool {
+        self.replica.state_copies.lacking_from(&self.replica.applied_state).next().is_some()
+    }
+
+    /// Returns whether this node had a store, and has neither that store nor a copy of its state.
+    pub fn has_lost_state(&self) -> bool {
+        self.is_store_empty() && self.replica.state_copies.best_index() == Some(0)
+    }
+
+    /// Returns the states whose changes this node has offered to the cluster in vain for some time.
+    pub fn unmerged_states(&self) -> Vec<Arc<State>> {
+        state_copies::overdue_states(&self.replica)
     }
 
     /// Returns whether the log or its snapshot records a busy backend.
@@ -244,7 +276,11 @@ impl RaftStateMachine {
             // still empty. Two unrelated Raft logs must never be mixed.
             return;
         }
+        if divergence::has_raft_peer_diverged(&self.replica, RaftId(message.from)) == Some(true) {
+            return;
+        }
         match message.get_msg_type() {
+            MessageType::MsgPropose => state_copies::handle_offer(&mut self.replica, &message),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 self.campaign.handle_vote_request(&mut self.replica, message);
             }
@@ -265,7 +301,7 @@ impl RaftStateMachine {
             | MessageType::MsgSnapshot
             | MessageType::MsgHeartbeat
             | MessageType::MsgHeartbeatResponse => self.step(message),
-            // Proposals and similar messages are not accepted here. The I/O layer (`shell`)
+            // Other proposals and similar messages are not accepted here. The I/O layer (`shell`)
             // forwards them as requests that get a response.
             _ => return,
         }
@@ -350,7 +386,9 @@ impl RaftStateMachine {
             self.update_cluster_state_timers(None);
         }
         self.run_until_idle();
+        divergence::check_peers(&self.replica);
         self.check_standalone_mode();
+        self.offer_state_copies();
         self.run_until_idle();
     }
 
@@ -359,16 +397,6 @@ impl RaftStateMachine {
         self.replica.now = now;
         self.standalone_tracker.record_probe(probe);
         self.check_standalone_mode();
-        self.run_until_idle();
-    }
-
-    /// Records whether the changes from [`Output::DiscardedConfigChanges`] were saved to disk.
-    pub fn handle_discarded_config_save_result(&mut self, kept: bool, now: ClockReading) {
-        self.replica.now = now;
-        if !kept {
-            return self.standalone_tracker.record_config_backup_failure(now.monotonic);
-        }
-        self.discard_store_and_rejoin();
         self.run_until_idle();
     }
 
@@ -403,7 +431,7 @@ impl RaftStateMachine {
     pub fn force_standalone(&mut self, who: &str, now: ClockReading) -> Result<CommandOutcome, RequestError> {
         self.replica.now = now;
         standalone::check_may_force_standalone(&self.replica)?;
-        self.enter_standalone(who);
+        self.enter_standalone(StandaloneCause::Forced(who));
         let (index, revision) = (self.replica.applied_state.index, self.replica.applied_state.revision);
         self.run_until_idle();
         Ok(CommandOutcome { index, revision, changed: true, ..CommandOutcome::default() })
@@ -423,9 +451,10 @@ impl RaftStateMachine {
     /// already locked `lease_core`.
     pub fn next_deadline_with_leases_locked(&self, lease_core: &LeaseStateMachine) -> Instant {
         let replica = &self.replica;
+        let timers = self.next_timer_at.into_iter().chain(replica.state_copies.next_offer_at());
         if idle::is_idle(replica, lease_core) {
             let next = idle::idle_deadline(replica, lease_core, self.leadership.next_tick_at);
-            return self.next_timer_at.map_or(next, |due| next.min(due));
+            return timers.fold(next, Instant::min);
         }
         let next = if self.is_leader() {
             self.leadership.next_tick_at
@@ -437,7 +466,7 @@ impl RaftStateMachine {
         };
         let next =
             standalone::next_standalone_check_at(replica, lease_core).map_or(next, |due| next.min(due));
-        self.next_timer_at.map_or(next, |due| next.min(due))
+        timers.fold(next, Instant::min)
     }
 }
 
@@ -478,13 +507,7 @@ impl RaftStateMachine {
         self.ownership_director.observe_ownership(&self.replica.applied_state, self.replica.now.monotonic);
         loop {
             self.handle_role_change();
-            // A node must wait for admission if it has discarded its Raft store to rejoin a
-            // cluster. A third node may have an empty store too, and the two must not create a new
-            // cluster.
-            if self.is_store_empty()
-                && !self.standalone_tracker.is_waiting_to_rejoin_cluster
-                && self.bootstrap_node_election.should_create_cluster(&self.replica)
-            {
+            if self.is_store_empty() && self.bootstrap_node_election.should_create_cluster(&self.replica) {
                 self.bootstrap_cluster();
             }
             if self.is_leader() {
@@ -498,6 +521,7 @@ impl RaftStateMachine {
             }
         }
         self.replica.compact_log();
+        state_copies::update(&mut self.replica);
     }
 
     fn process_raft_ready(&mut self) {
@@ -516,7 +540,11 @@ impl RaftStateMachine {
         let mut write = StoreWrite::default();
         let snapshot = ready.snapshot().clone();
         if !snapshot.is_empty() {
+            // The first snapshot replaces a retired store in the same write.
+            write.erase_store = self.is_store_empty();
+            write.raft_id = write.erase_store.then_some(self.replica.raft_id);
             self.install_snapshot(snapshot.clone());
+            self.replica.state_copies.prepare_replacement(&self.replica.applied_state, &mut write);
             write.snapshot = Some(snapshot);
             write.reset_log = true;
         }
@@ -534,10 +562,6 @@ impl RaftStateMachine {
         // A node with an empty store is not a voter and has nothing to persist.
         if must_sync && replica.cluster_id != 0 {
             write.hard_state = Some(replica.hard_state.clone());
-            write.raft_id = (replica.pending_writes.last_submitted_seq == 0
-                || self.standalone_tracker.is_waiting_to_rejoin_cluster)
-                .then_some(replica.raft_id);
-            self.standalone_tracker.is_waiting_to_rejoin_cluster = false;
             write.must_fsync = true;
             write.seq = replica.pending_writes.register_write(number, promise);
             if promise {
@@ -594,6 +618,9 @@ impl RaftStateMachine {
                 }
                 EntryType::EntryNormal => {
                     let command = decode_command(&entry.data, entry.index);
+                    self.replica.highest_applied_format =
+                        self.replica.highest_applied_format.max(entry.data[0]);
+                    self.replica.log_has_merge |= command.change.concerns_merge();
                     self.replica.busy_records.observe_command(&command, self.replica.now.monotonic);
                     needs_full_update |= may_change_health_or_members(&command);
                     state.apply(entry.index, &command)
@@ -659,8 +686,10 @@ impl RaftStateMachine {
             })
             .collect();
         let active = state.groups.iter().filter(|g| g.config.all_active).map(|g| g.id);
+        let digest = divergence::own_digest(replica);
         if !all {
             let mut lease_core = replica.lock_lease_state_machine();
+            lease_core.set_history_digest(digest);
             lease_core.set_assignments(assignments, state.index);
             lease_core.set_active_active_groups(active, &state.drained, state.index);
             return;
@@ -669,6 +698,9 @@ impl RaftStateMachine {
         let changed = self.health_states.update_from_cluster_state(state);
         let mut lease_core = replica.lease_core.lock();
         lease_core.set_assignments(assignments, state.index);
+        lease_core.set_history_digest(digest);
+        let formats = state.members.iter().map(|m| (m.node.id, m.format.max(replica.highest_applied_format)));
+        lease_core.set_member_formats(formats.collect());
         lease_core.set_member_ids(state.members.iter().map(|m| m.node.id).collect());
         lease_core.set_active_active_groups(active, &state.drained, state.index);
         lease_core.set_health_states(changed);
@@ -882,110 +914,6 @@ impl RaftStateMachine {
             let reason = "the node is silent".to_owned();
             self.leadership.propose(replica, Change::Proxy { node, serves: false, reason }, "");
         }
-    }
-}
-
-/// Operations that start a new log: bootstrapping, entering standalone mode, and discarding the
-/// store to rejoin another node.
-impl RaftStateMachine {
-    fn bootstrap_cluster(&mut self) {
-        bootstrap::create_cluster(&mut self.replica);
-        self.leadership.last_role_and_term =
-            (StateRole::Follower, bootstrap::FIRST_SNAPSHOT_INDEX_AND_TERM.1);
-        self.campaign.election_timer.reset(self.replica.now.monotonic);
-        self.update_lease_state_machine(true);
-        self.replica.outputs.push_back(Output::StateChanged);
-    }
-
-    fn check_standalone_mode(&mut self) {
-        match self.standalone_tracker.next_transition(&mut self.replica) {
-            Some(StandaloneTransition::Enter) => self.enter_standalone(AUTOMATIC_CHANGE_AUTHOR),
-            Some(StandaloneTransition::Rejoin) => self.discard_store_and_rejoin(),
-            None => {}
-        }
-    }
-
-    fn enter_standalone(&mut self, who: &str) {
-        let (timeline, me) = standalone::start_standalone_log_history(&mut self.replica, who);
-        let (snapshot, log) = self.replica.first_snapshot(timeline - 1);
-        self.restart_with_log(me, log, self.replica.applied_state.index);
-        let number = self.replica.persist_first_snapshot(snapshot);
-        self.standalone_tracker.prepare_standalone_log_history(timeline, number);
-        self.replica.lock_lease_state_machine().stop_leading();
-    }
-
-    /// Completes the switch to standalone mode once the first write of the new Raft log is on disk.
-    fn activate_standalone_log_history(&mut self) {
-        let Some(timeline) = self
-            .standalone_tracker
-            .take_persisted_log_history_id(self.replica.pending_writes.last_persisted_seq)
-        else {
-            return;
-        };
-        let (me, now) = (self.replica.raft_id, self.replica.now.monotonic);
-        self.replica.lock_lease_state_machine().activate_standalone_log_history(me, timeline, now);
-        self.update_cluster_state_timers(None);
-        self.update_lease_state_machine(true);
-        self.replica.outputs.push_back(Output::StateChanged);
-    }
-
-    /// Discards this node's Raft store and all state. Another node keeps its Raft log and then
-    /// admits this node as a new member.
-    fn discard_store_and_rejoin(&mut self) {
-        let replica = &mut self.replica;
-        let now = replica.now.monotonic;
-        let Some((to, to_timeline)) = replica.lock_lease_state_machine().winning_node_and_log_history()
-        else {
-            return;
-        };
-        let why = match replica.lock_lease_state_machine().is_store_outdated() {
-            true => {
-                "this node's store is older than its peers expect (the machine or its data_dir was restored \
-                 to an earlier state)"
-            }
-            false => "another node has taken over in standalone mode",
-        };
-        tracing::warn!(
-            to = to.0,
-            timeline = to_timeline,
-            "{why}: this node discards its store and rejoins as a new member"
-        );
-        let salt = to_timeline ^ replica.applied_state.timeline << OLD_LOG_HISTORY_ID_SHIFT;
-        let me = RaftId::new(replica.raft_id.node(), replica.derive_raft_id_random_part(salt));
-        replica.cluster_id = 0;
-        replica.applied_state = Arc::new(State::default());
-        replica.conf_state = ConfState::default();
-        replica.hard_state = HardState::default();
-        self.restart_with_log(me, Log::new(), 0);
-        self.cluster_state_timers = Timers::new();
-        self.health_states.clear_applied_states();
-        let number = self.replica.pending_writes.register_write(0, true);
-        self.standalone_tracker = StandaloneTracker::after_discarding_log(number);
-        self.replica.outputs.push_back(Output::Persist(StoreWrite {
-            seq: number,
-            erase_store: true,
-            must_fsync: true,
-            ..StoreWrite::default()
-        }));
-        self.replica.lock_lease_state_machine().reset_after_store_discarded(me, now);
-        self.update_cluster_state_timers(None);
-        self.update_lease_state_machine(true);
-        self.replica.outputs.push_back(Output::StateChanged);
-    }
-
-    /// Switches to a new log and resets all state that refers to the old one.
-    fn restart_with_log(&mut self, me: RaftId, log: Log, applied: u64) {
-        self.stop_leading();
-        let lost = self.requests.abandon_commands();
-        self.replica.fail_with_unknown_outcome(lost);
-        self.replica.restart_with_log(me, log, applied);
-        self.leadership.reset(self.replica.hard_state.term, self.replica.now.monotonic);
-        self.leadership_transfer = LeadershipTransfer::default();
-        self.ownership_director = OwnershipDirector::default();
-        self.bootstrap_node_election = BootstrapNodeElection::default();
-        self.campaign.vote_tracker.reset();
-        self.health_states.clear_pending_proposals();
-        self.campaign.election_timer.reset(self.replica.now.monotonic);
     }
 }
 

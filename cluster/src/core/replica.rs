@@ -11,17 +11,19 @@ use raft::eraftpb::{
     ConfChange, ConfChangeSingle, ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType,
     Snapshot,
 };
-use raft::{GetEntriesContext, ProgressState, RawNode, StateRole, Storage as _};
+use raft::{GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole, Storage as _};
 
 use super::api::{ClockReading, Output, PendingRequestId, RaftTransport, RequestError};
 use super::busy_records::BusyRecords;
 use super::disk::PendingWrites;
+use super::divergence;
+use super::state_copies::LocalStateCopies;
 use crate::config::{Config, Peer};
 use crate::lease::LeaseStateMachine;
 use crate::priority_mutex::{PriorityMutex, PriorityMutexGuard};
-use crate::raft::{Log, RaftId, RestoredStore, SnapshotData, StoreWrite};
+use crate::raft::{Log, RaftId, RestoredStore, SnapshotData, StateCopies, StoreWrite};
 use crate::rules::SafetyRule;
-use crate::state::{Command, CommandOutcome, DecodeError, Rejection, State, formats};
+use crate::state::{Command, CommandOutcome, DecodeError, Member, Rejection, State, formats};
 use crate::time::Instant;
 use crate::timing::TimingError;
 
@@ -72,6 +74,13 @@ pub(super) struct Replica {
     pub(super) hard_state: HardState,
     pub(super) pending_writes: PendingWrites,
     pub(super) busy_records: BusyRecords,
+    pub(super) state_copies: LocalStateCopies,
+    /// The configuration revision in the newest snapshot.
+    snapshot_revision: u64,
+    /// Whether the log has a command that concerns a merge. The previous release cannot read it.
+    pub(super) log_has_merge: bool,
+    /// The highest replication format among the applied snapshot and commands. Every member can read it.
+    pub(super) highest_applied_format: u8,
     /// The index of the last Raft log entry that was restored from disk at startup. Restored
     /// entries may have started timers, such as drain deadlines, long ago.
     pub(super) last_restored_index: u64,
@@ -92,6 +101,7 @@ impl Replica {
     pub(super) fn start(
         config: Config,
         restored: Option<RestoredStore>,
+        copies: StateCopies,
         now: ClockReading,
     ) -> Result<Replica, StartError> {
         config.timing.validate()?;
@@ -122,6 +132,10 @@ impl Replica {
         lease_core.set_log_history_id(data.cluster_state.timeline);
         lease_core.set_store_write_count_at_startup(restored.as_ref().map_or(0, |r| r.store_write_count));
         let applied = log.newest_snapshot().get_metadata().index;
+        let highest_applied_format =
+            SnapshotData::format_version(&log.newest_snapshot().data).unwrap_or_default();
+        let state_copies = LocalStateCopies::new(copies);
+        lease_core.set_state_copy_index(state_copies.best_index());
         let raft = new_raft(me, log, applied)?;
         let conf = raft.raft.prs().conf().to_conf_state();
         let mut busy_records = BusyRecords::default();
@@ -131,6 +145,10 @@ impl Replica {
             raft_id: me,
             lease_core: Arc::new(PriorityMutex::new(lease_core)),
             raft,
+            state_copies,
+            snapshot_revision: data.cluster_state.revision,
+            log_has_merge: false,
+            highest_applied_format,
             applied_state: Arc::new(data.cluster_state),
             conf_state: conf,
             cluster_id: data.cluster_id,
@@ -161,6 +179,30 @@ impl Replica {
             return Some(RaftId(id).node());
         }
         self.lock_lease_state_machine().leader().map(|(id, _)| id.node())
+    }
+
+    /// Returns whether this node is a voter.
+    pub(super) fn is_voter(&self) -> bool {
+        self.conf_state.voters.contains(&self.raft_id.0)
+    }
+
+    /// Returns whether this node is in standalone mode, and is still the only voter.
+    pub(super) fn is_standalone(&self) -> bool {
+        self.applied_state.solo.is_some() && self.conf_state.voters == [self.raft_id.0]
+    }
+
+    /// Returns the applied state or, while this node has no store, its best copy of the state.
+    pub(super) fn own_state(&self) -> Option<&Arc<State>> {
+        match self.cluster_id {
+            0 => self.state_copies.best().map(|copy| &copy.state),
+            _ => Some(&self.applied_state),
+        }
+    }
+
+    /// Returns this node's entry for the member list, as a voter with the Raft id `id`.
+    pub(super) fn own_member_entry(&self, id: RaftId) -> Member {
+        let (node, format) = (self.config.identity.clone(), formats::NEWEST_REPLICATION_FORMAT);
+        Member { raft_id: id.0, node, voter: true, format }
     }
 
     /// Returns the Raft ids of the voters.
@@ -231,6 +273,15 @@ impl Replica {
     }
 
     pub(super) fn send(&mut self, message: Message) {
+        // Entries go only to a node whose heartbeats show that they fit its log.
+        if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgSnapshot)
+            && divergence::has_raft_peer_diverged(self, RaftId(message.to)) != Some(false)
+        {
+            if message.get_msg_type() == MessageType::MsgSnapshot {
+                self.raft.report_snapshot(message.to, SnapshotStatus::Failure);
+            }
+            return;
+        }
         let to = RaftId(message.to).node();
         let via = self.choose_transport(&message);
         if let Some(address) = self.address_of(to) {
@@ -242,7 +293,7 @@ impl Replica {
     /// retransmissions, so short, latency-sensitive messages are also sent as datagrams.
     fn choose_transport(&self, message: &Message) -> RaftTransport {
         match message.get_msg_type() {
-            MessageType::MsgSnapshot => RaftTransport::Stream,
+            MessageType::MsgSnapshot | MessageType::MsgPropose => RaftTransport::Stream,
             MessageType::MsgAppendResponse => RaftTransport::DatagramAndStream,
             MessageType::MsgAppend => {
                 // A follower that lacks the preceding entries would only reject the datagram. A new
@@ -287,6 +338,8 @@ impl Replica {
             state.advance_past_empty_log_entry(meta.index);
         }
         self.busy_records.observe_snapshot(&state, self.now.monotonic);
+        self.snapshot_revision = state.revision;
+        self.highest_applied_format = SnapshotData::format_version(&snapshot.data).unwrap_or_default();
         self.applied_state = Arc::new(state);
         if self.cluster_id == 0 {
             self.cluster_id = data.cluster_id;
@@ -370,13 +423,19 @@ impl Replica {
         }
         let log = self.raft.store();
         let has_new_entries = index > log.newest_snapshot().get_metadata().index;
+        // After a downgrade, release 0.7.0 would give other numbers to these revisions.
+        let has_skipped_revisions = self.applied_state.revision != self.snapshot_revision
+            && self.applied_state.solo.as_ref().is_some_and(|solo| solo.skips_revisions);
         let is_due = log.needs_compaction(index)
+            || has_new_entries && (has_skipped_revisions || self.log_has_merge)
             || has_new_entries && self.busy_records.is_removal_due(&self.applied_state, now);
         if !is_due {
             return;
         }
-        let keep_recent_entries = !self.busy_records.are_present();
-        if !keep_recent_entries {
+        self.snapshot_revision = self.applied_state.revision;
+        let keep_recent_entries =
+            !std::mem::take(&mut self.log_has_merge) && !self.busy_records.are_present();
+        if self.busy_records.are_present() {
             self.busy_records.record_compaction(&self.applied_state, now);
             self.outputs.push_back(Output::StateChanged);
         }
@@ -405,15 +464,18 @@ impl Replica {
     /// number.
     pub(super) fn persist_first_snapshot(&mut self, snapshot: Snapshot) -> u64 {
         let number = self.pending_writes.register_write(0, true);
-        self.outputs.push_back(Output::Persist(StoreWrite {
+        let mut write = StoreWrite {
             seq: number,
             raft_id: Some(self.raft_id),
             hard_state: Some(self.hard_state.clone()),
             snapshot: Some(snapshot),
-            reset_log: true,
+            erase_store: true,
             must_fsync: true,
             ..StoreWrite::default()
-        }));
+        };
+        self.state_copies.prepare_replacement(&self.applied_state, &mut write);
+        self.snapshot_revision = self.applied_state.revision;
+        self.outputs.push_back(Output::Persist(write));
         number
     }
 
@@ -468,7 +530,14 @@ impl Replica {
                 EntryType::EntryNormal if !entry.data.is_empty() => {
                     let _ = state.apply(entry.index, &decode_command(&entry.data, entry.index));
                 }
-                // Configuration changes are skipped, because the caller decides who votes.
+                // The caller decides who votes. However, a promotion ends standalone mode, and that
+                // determines the revision numbers of the following changes.
+                EntryType::EntryConfChange | EntryType::EntryConfChangeV2 if !entry.context.is_empty() => {
+                    let mut with_change = state.clone();
+                    let _ = with_change.apply(entry.index, &decode_command(&entry.context, entry.index));
+                    state.solo = with_change.solo;
+                    state.advance_past_empty_log_entry(entry.index);
+                }
                 _ => state.advance_past_empty_log_entry(entry.index),
             }
         }

@@ -4,13 +4,14 @@
 //! give the reasoning.
 //!
 //! ```text
-//!           peer exited, or peer unreachable                 a higher timeline
-//!           and network probed, or forced                    echoes this node's heartbeat
+//!           peer exited, or peer unreachable                a higher timeline
+//!           and network probed, or forced                   echoes this node's heartbeat
 //!   paired ─────────────────────────────────▶ standalone ───────────────────────┐
-//!     ▲                                           │ peer is a voter again       ▼
-//!     │◀──────────────────────────────────────────┘                 save orphaned changes
-//!     │         admitted, caught up, promoted                                   │
-//!     └─────────────────────────────────────────── empty store, new Raft id ◀───┘
+//!     ▲                                        │    ▲                           │
+//!     │◀───────────────────────────────────────┘    │ peer unreachable and      ▼
+//!     │         peer is a voter again               │ network probed, or forced │
+//!     └──────────────────────────────────────── store retired, new Raft id ◀────┘
+//!               admitted, caught up, promoted
 //! ```
 
 use std::collections::BTreeSet;
@@ -23,21 +24,16 @@ use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, 
 use super::api::{Output, RequestError};
 use super::pair_status::TwoNodeClusterStatus;
 use super::replica::Replica;
-use crate::lease::LeaseStateMachine;
-use crate::pair::{
-    self, DiscardedConfigChanges, MAX_NETWORK_PROBE_AGE, PEER_BOOT_TIMEOUT, ProbeResult,
-    TwoNodePartitionPolicy,
-};
+use crate::lease::{LeaseStateMachine, PeerView};
+use crate::pair::{self, MAX_NETWORK_PROBE_AGE, PEER_BOOT_TIMEOUT, ProbeResult, TwoNodePartitionPolicy};
 use crate::raft::RaftId;
-use crate::state::{Member, Revision};
+use crate::rules::SafetyRule;
+use crate::state::StandaloneCause;
 use crate::time::Instant;
 
 /// How long a peer must send heartbeats with an empty store before its old store is considered
 /// lost.
 const PEER_STORE_LOSS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Before this node rejoins its peer, it saves the configuration changes that it will discard. A
-/// failed save is retried after this delay.
-const DISCARDED_CONFIG_SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of entering, resuming or leaving standalone mode.
 #[derive(Debug, Default)]
@@ -58,34 +54,9 @@ pub(super) struct StandaloneTracker {
     /// Whether this node has just entered standalone mode, and so can start an election without
     /// waiting for a leader.
     pub(super) campaign_immediately: bool,
-    /// Whether this node has discarded its store and has not joined a cluster since. The next write
-    /// must then include its new Raft id.
-    pub(super) is_waiting_to_rejoin_cluster: bool,
-    /// Before discarding its Raft log, a node saves the configuration changes that would be lost.
-    /// `Ok` means that the save is in progress. `Err` holds the time at which the save failed.
-    discarded_config_save_state: Option<Result<(), Instant>>,
-}
-
-/// A switch into or out of standalone mode that the caller must perform.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StandaloneTransition {
-    /// Enter standalone mode.
-    Enter,
-    /// Discard this node's Raft store and join the other node, which keeps its Raft log.
-    Rejoin,
 }
 
 impl StandaloneTracker {
-    /// Creates the tracker for a node that has just discarded its Raft log to rejoin another node.
-    /// `base_write` is the sequence number of the write that erases the store.
-    pub(super) fn after_discarding_log(base_write: u64) -> Self {
-        StandaloneTracker {
-            is_waiting_to_rejoin_cluster: true,
-            standalone_start_write_seq: base_write,
-            ..StandaloneTracker::default()
-        }
-    }
-
     /// Prepares to start a new Raft log history with the ID `timeline`. The node sends no message
     /// or heartbeat for that history until the write `base_write` is on disk. Otherwise a crash and
     /// restart could produce two different logs with the same ID.
@@ -104,7 +75,7 @@ impl StandaloneTracker {
 
     /// Returns this node's view of its peers with regard to standalone mode, for display.
     pub(super) fn pair_status(&self, replica: &Replica) -> TwoNodeClusterStatus {
-        let has_exactly_two_balancers = other_voter_of_pair(replica).is_some();
+        let has_exactly_two_balancers = peer_of_pair(replica).is_some();
         let others = peers_dropped_by_forced_standalone(replica);
         let lease_core = replica.lock_lease_state_machine();
         let shortest =
@@ -134,17 +105,12 @@ impl StandaloneTracker {
         self.last_network_probe = Some(probe);
     }
 
-    /// Records a failure to save the configuration changes that this node is about to discard.
-    pub(super) fn record_config_backup_failure(&mut self, now: Instant) {
-        self.discarded_config_save_state = Some(Err(now));
-    }
-
-    /// Decides whether this node enters standalone mode, or discards its diverged Raft log to
-    /// rejoin another node. Also starts or stops probing the service network.
-    pub(super) fn next_transition(&mut self, replica: &mut Replica) -> Option<StandaloneTransition> {
-        let yields_to = replica.lock_lease_state_machine().winning_node_and_log_history();
-        if let Some((to, to_timeline)) = yields_to {
-            return self.abandon_log_for_peer_log(replica, to, to_timeline);
+    /// Returns whether this node must enter standalone mode now. Also starts or stops probing the
+    /// service network.
+    pub(super) fn should_enter(&mut self, replica: &mut Replica) -> bool {
+        if !replica.is_leader() && replica.lock_lease_state_machine().rival(replica.now.monotonic).is_some() {
+            // The other node may still serve when its heartbeats stop.
+            (self.no_other_host_claims_vips, self.last_network_probe) = (false, None);
         }
         let heard = self.last_network_probe.filter(|s| {
             s.request_sent && replica.now.monotonic.duration_since(s.ended_at) <= MAX_NETWORK_PROBE_AGE
@@ -155,17 +121,18 @@ impl StandaloneTracker {
         let peer = peer_droppable_for_standalone_mode(replica);
         let needs_probe = self.must_probe_before_resuming(replica)
             || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
-        if needs_probe != self.is_probing {
-            self.is_probing = needs_probe;
-            replica.outputs.push_back(Output::ProbeServiceNetwork { enabled: needs_probe });
+        self.set_probing(replica, needs_probe);
+        peer.is_some_and(|peer| self.may_enter_standalone(replica, peer))
+    }
+
+    pub(super) fn stop_probing(&mut self, replica: &mut Replica) {
+        self.set_probing(replica, false);
+    }
+
+    fn set_probing(&mut self, replica: &mut Replica, enabled: bool) {
+        if std::mem::replace(&mut self.is_probing, enabled) != enabled {
+            replica.outputs.push_back(Output::ProbeServiceNetwork { enabled });
         }
-        if !peer.is_some_and(|peer| self.may_enter_standalone(replica, peer)) {
-            return None;
-        }
-        if std::mem::take(&mut self.is_probing) {
-            replica.outputs.push_back(Output::ProbeServiceNetwork { enabled: false });
-        }
-        Some(StandaloneTransition::Enter)
     }
 
     /// Returns whether this node must probe the service network before it leads. This applies after
@@ -173,11 +140,9 @@ impl StandaloneTracker {
     /// The peer's heartbeats may not get through, for example if the two nodes have different
     /// secrets.
     pub(super) fn must_probe_before_resuming(&self, replica: &Replica) -> bool {
-        let solo =
-            replica.applied_state.solo.as_ref().is_some_and(|solo| solo.node == replica.raft_id.node());
         // A witness answers for no addresses and has no service network to probe.
-        solo && replica.config.identity.role == Role::Balancer
-            && replica.conf_state.voters == [replica.raft_id.0]
+        replica.is_standalone()
+            && replica.config.identity.role == Role::Balancer
             && !self.no_other_host_claims_vips
     }
 
@@ -209,61 +174,17 @@ impl StandaloneTracker {
             && lease_core.may_vote(now)
             && s.started_at >= lease_core.no_vote_period_ends_at()
             && s.gateway_responded == Some(true)
-            && s.claimed_address.is_none()
-    }
-
-    /// Abandons this node's log history (timeline) in favour of another node's. First saves any
-    /// configuration changes that the other node lacks, and then asks the caller to discard the
-    /// store.
-    fn abandon_log_for_peer_log(
-        &mut self,
-        replica: &mut Replica,
-        to: NodeId,
-        to_timeline: u64,
-    ) -> Option<StandaloneTransition> {
-        match self.discarded_config_save_state {
-            Some(Ok(())) => return None,
-            Some(Err(at)) if replica.now.monotonic.duration_since(at) < DISCARDED_CONFIG_SAVE_RETRY_DELAY => {
-                return None;
-            }
-            _ => {}
-        }
-        // An operator may have forced one node into standalone mode. The remaining nodes may then
-        // have formed a majority and made their own changes.
-        let others_may_have_changes =
-            replica.conf_state.voters.len() > 2 && !replica.lock_lease_state_machine().is_store_outdated();
-        if replica.applied_state.solo.is_none() && !others_may_have_changes {
-            return Some(StandaloneTransition::Rejoin);
-        }
-        // After a restart, the end of the log may contain acknowledged changes that are not applied
-        // yet.
-        let state = replica.state_with_unapplied_entries();
-        let base = state.solo.as_ref().filter(|s| s.has_operator_changes).map(|solo| solo.revision);
-        if base.is_none() && !others_may_have_changes {
-            return Some(StandaloneTransition::Rejoin);
-        }
-        self.discarded_config_save_state = Some(Ok(()));
-        let since = |r: &&Arc<Revision>| base.is_some_and(|base| r.revision > base);
-        let changes = state.history.iter().filter(since).cloned().collect();
-        replica.outputs.push_back(Output::DiscardedConfigChanges(Box::new(DiscardedConfigChanges {
-            abandoned_log_history_id: state.timeline,
-            surviving_node: to,
-            surviving_log_history_id: to_timeline,
-            base_revision: base,
-            changes,
-            document: state.export_active_config(),
-        })));
-        None
+            && (s.claimed_address.is_none() || SafetyRule::ProbeFirst.is_disabled())
     }
 }
 
 /// Returns when this node must next check on an unreachable peer. The check may start a probe of
 /// the service network or a switch to standalone mode.
 pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseStateMachine) -> Option<Instant> {
-    if replica.conf_state.voters.len() != 2 {
+    if replica.conf_state.voters.len() > 2 {
         return None;
     }
-    let peer = other_voter_of_pair(replica)?;
+    let peer = peer_of_pair(replica)?;
     if replica.config.two_node_partition_policy != TwoNodePartitionPolicy::Availability
         && !has_stopped_cleanly(replica, lease_core, peer)
     {
@@ -294,7 +215,8 @@ pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), Reques
     if let Some((id, unreachable_time)) = last
         && unreachable_time.is_none_or(|s| s < pair::peer_loss_timeout(&replica.config.timing))
     {
-        let member = replica.applied_state.member(id.node()).map(|m| m.node.name.clone());
+        let member =
+            replica.own_state().and_then(|state| state.member(id.node())).map(|m| m.node.name.clone());
         let name = member.unwrap_or_else(|| format!("node {}", id.node().0));
         return Err(RequestError::InvalidState(format!(
             "{name} is reachable, or was a moment ago. Standalone mode can be forced only when all other \
@@ -308,18 +230,27 @@ pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), Reques
 /// voter. Returns the timeline ID and this node's new Raft id.
 ///
 /// The whole log is included. Every entry that a pair has committed is on both disks, even if this
-/// node does not know that it is committed.
-pub(super) fn start_standalone_log_history(replica: &mut Replica, who: &str) -> (u64, RaftId) {
-    let voters: BTreeSet<NodeId> = replica.voters().map(RaftId::node).collect();
+/// node does not know that it is committed. A node without a store starts from its copy of the state.
+pub(super) fn start_standalone_log_history(
+    replica: &mut Replica,
+    cause: StandaloneCause<'_>,
+) -> (u64, RaftId) {
     let mut state = replica.state_with_unapplied_entries();
-    let known = replica.raft.raft.term.max(replica.lock_lease_state_machine().term()).max(state.timeline);
+    if let Some(copy) = replica.state_copies.best().filter(|_| replica.cluster_id == 0) {
+        (replica.cluster_id, state) = (copy.cluster_id, (*copy.state).clone());
+    }
+    let voters: BTreeSet<NodeId> = match replica.is_voter() {
+        true => replica.voters().map(RaftId::node).collect(),
+        false => state.members.iter().map(|m| m.node.id).collect(),
+    };
+    let known = replica.lock_lease_state_machine().highest_known_term();
+    let known = known.max(replica.raft.raft.term).max(state.timeline);
     let node = replica.raft_id.node();
     let place = voters.iter().take_while(|id| **id < node).count();
     let timeline = pair::next_standalone_raft_term(known, place as u64, voters.len() as u64);
     let me = RaftId::new(node, replica.derive_raft_id_random_part(timeline));
-    let member = Member { raft_id: me.0, node: replica.config.identity.clone(), voter: true };
-    state.enter_standalone(timeline, member, who, replica.now.unix_time_ms);
-    tracing::warn!(timeline, who, ?voters, "this node enters standalone mode");
+    state.enter_standalone(timeline, replica.own_member_entry(me), cause, replica.now.unix_time_ms);
+    tracing::warn!(timeline, ?cause, ?voters, "this node enters standalone mode");
     replica.conf_state = ConfState { voters: vec![me.0], ..ConfState::default() };
     replica.hard_state = HardState { term: timeline - 1, vote: raft::INVALID_ID, commit: state.index };
     replica.busy_records.observe_snapshot(&state, replica.now.monotonic);
@@ -343,7 +274,7 @@ fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
 /// the peer must have shut down cleanly. After a restart, such a peer cannot own a group without
 /// this node.
 fn peer_droppable_for_standalone_mode(replica: &Replica) -> Option<RaftId> {
-    let peer = other_voter_of_pair(replica).filter(|_| !replica.pending_writes.has_failed())?;
+    let peer = peer_of_pair(replica).filter(|_| !replica.pending_writes.has_failed())?;
     let may = match replica.config.two_node_partition_policy {
         TwoNodePartitionPolicy::Availability => true,
         TwoNodePartitionPolicy::Safety => {
@@ -355,16 +286,18 @@ fn peer_droppable_for_standalone_mode(replica: &Replica) -> Option<RaftId> {
 }
 
 fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseStateMachine, peer: RaftId) -> bool {
-    peer_has_exited(replica, lease_core, peer)
-        && lease_core.peer(peer.node()).is_some_and(|p| p.stepping_down)
+    let was_clean = |p: PeerView| p.stepping_down && p.raft_id == peer;
+    SafetyRule::CleanStopOnly.is_disabled()
+        || peer_has_exited(replica, lease_core, peer) && lease_core.peer(peer.node()).is_some_and(was_clean)
 }
 
 /// Returns whether the peer's process is known to have exited recently. Even a restarted peer
 /// cannot own a VIP group yet. It needs this node's acknowledgements until [`PEER_BOOT_TIMEOUT`]
-/// has passed.
+/// has passed. That does not hold while this node is no voter, because the peer then needs nobody.
 fn peer_has_exited(replica: &Replica, lease_core: &LeaseStateMachine, peer: RaftId) -> bool {
     let (node, validity) = (peer.node(), pair::death_notice_validity(&replica.config.timing));
-    lease_core.has_peer_process_exited(node)
+    replica.is_voter()
+        && lease_core.has_peer_process_exited(node)
         && lease_core
             .last_heartbeat_at(node)
             .is_some_and(|at| replica.now.monotonic.duration_since(at) < validity)
@@ -379,7 +312,9 @@ fn voter_unreachable_duration(
     let now = replica.now.monotonic;
     let node = peer.node();
     let peer_loss_timeout = pair::peer_loss_timeout(&replica.config.timing);
-    if let Some(p) = lease_core.peer(node).filter(|p| p.alive && p.cluster_id == 0 && p.raft_id != peer) {
+    if let Some(p) = lease_core.peer(node).filter(|p| p.alive && p.cluster_id == 0 && p.raft_id != peer)
+        && replica.is_voter()
+    {
         // The peer has returned with an empty store, so its old Raft id can never vote again.
         return Some(p.alive_for).filter(|steady| *steady >= PEER_STORE_LOSS_TIMEOUT);
     }
@@ -399,11 +334,16 @@ fn voter_unreachable_duration(
 /// the mode cannot be forced. Learners are included, because they may have changes that this node
 /// lacks.
 fn peers_dropped_by_forced_standalone(replica: &Replica) -> Result<Vec<RaftId>, String> {
-    if replica.cluster_id == 0 {
+    let Some(state) = replica.own_state() else {
         return Err("this node does not belong to a cluster yet".to_owned());
-    }
-    if !replica.conf_state.voters.contains(&replica.raft_id.0) {
-        return Err("this node is not a voter yet: it is waiting for the leader to promote it".to_owned());
+    };
+    if !replica.is_voter() {
+        let members = state.members.iter().map(|m| RaftId(m.raft_id));
+        let (own, others): (Vec<_>, Vec<_>) = members.partition(|id| id.node() == replica.raft_id.node());
+        return match own.is_empty() || others.is_empty() {
+            true => Err("this node is not a member of a cluster with other nodes".to_owned()),
+            false => Ok(others),
+        };
     }
     if replica.conf_state.voters.len() == 1 {
         return Err("this node is already the only voter".to_owned());
@@ -424,22 +364,24 @@ fn node_with_latest_heartbeat(
         .min_by_key(|(_, unreachable_time)| *unreachable_time)
 }
 
-/// Returns the other voter if the cluster consists of exactly two balancers.
-fn other_voter_of_pair(replica: &Replica) -> Option<RaftId> {
+/// Returns the other node if the cluster consists of exactly two balancers, and that node is a voter
+/// or this node is not.
+fn peer_of_pair(replica: &Replica) -> Option<RaftId> {
     let me = replica.raft_id.node();
-    if replica.cluster_id == 0
-        || replica.config.identity.role != Role::Balancer
-        || !replica.conf_state.voters.contains(&replica.raft_id.0)
-        || replica.conf_state.voters.len() != 2
-    {
-        return None;
-    }
-    let peer = replica.voters().find(|v| *v != replica.raft_id)?;
+    let state = replica.own_state().filter(|_| replica.config.identity.role == Role::Balancer)?;
+    let peer = match replica.is_voter() {
+        true if replica.conf_state.voters.len() != 2 => None,
+        true => replica.voters().find(|v| *v != replica.raft_id),
+        false => {
+            state.member(me).and(state.members.iter().find(|m| m.node.id != me)).map(|m| RaftId(m.raft_id))
+        }
+    }?;
     // Ignore a third node that has only requested to join. Both voters must agree to admit it, so
     // an admission would appear in this node's Raft log.
-    let members = replica.applied_state.members.iter().map(|m| m.node.id);
-    let third = members.chain(replica.configured_peers().map(|p| p.id)).any(|n| n != me && n != peer.node());
-    let is_balancer = replica.applied_state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);
+    let members = state.members.iter().map(|m| m.node.id);
+    let configured = replica.config.peers.iter().filter(|p| !state.is_node_replaced(p.id, p.address));
+    let third = members.chain(configured.map(|p| p.id)).any(|n| n != me && n != peer.node());
+    let is_balancer = state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);
     // This node cannot tell whether a membership change that it has not applied yet was committed.
     let may_change = replica
         .unapplied_entries()

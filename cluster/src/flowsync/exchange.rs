@@ -226,7 +226,7 @@ impl FlowSyncStateMachine {
     /// Sets the version (Raft log index) of the forwarding tables that later outgoing flow changes
     /// refer to.
     pub fn set_outgoing_tables_log_index(&mut self, index: u64) {
-        self.outgoing_tables_log_index = self.outgoing_tables_log_index.max(index);
+        self.outgoing_tables_log_index = index;
     }
 
     /// Sets the Raft log index of the installed forwarding tables. Flow changes from peers are

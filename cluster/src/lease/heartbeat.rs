@@ -116,6 +116,24 @@ pub struct Heartbeat {
     /// The arrival time, on the sender's clock, of the heartbeat that `leader_contact_deadline` names.
     /// A quiet leader sends no replies, so its followers need this to compare the two clocks.
     pub contact_stamp_received_at: Option<Instant>,
+    /// Identifies the history that the sender has applied up to `applied_index`.
+    pub history: Option<HistoryDigest>,
+    /// Set only if the sender has no store but had one: the log index of its copy of the state, or
+    /// 0 if it has no copy.
+    pub state_copy_index: Option<u64>,
+    /// Whether the sender has begun to enter standalone mode, and does not lead yet.
+    pub is_starting_timeline: bool,
+    /// Whether the sender does not vote, because a peer has revealed that its store is an old copy.
+    pub is_store_outdated: bool,
+}
+
+/// Lets a node detect that a peer's log has diverged from its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryDigest {
+    /// The term of the last applied entry, or 0 if it is unknown.
+    pub term: u64,
+    /// A hash of the log indexes and times of the newest events.
+    pub events: u32,
 }
 
 /// The acknowledgement of a leader's heartbeat.
@@ -159,6 +177,8 @@ pub struct ReceiverProcessAndStoreIds {
     /// Whether the receiver is no longer a member according to the sender's applied state. Only a
     /// leader sets this flag.
     pub is_removed: bool,
+    /// Whether the receiver has applied entries that do not belong to the sender's history.
+    pub has_diverged: bool,
 }
 
 /// The reason why a datagram is not a valid heartbeat.
@@ -197,7 +217,7 @@ impl Heartbeat {
         if len > HEARTBEAT_MAX_BYTES {
             // If the heartbeat is too large, keep the leases and drop the data that only serves to
             // detect duplicate node ids and restored disks.
-            w.known = None;
+            (w.known, w.history) = (None, None);
             len = w.encoded_len();
         }
         let mut kept = 0;
@@ -305,10 +325,15 @@ impl Heartbeat {
                 store: k.store_id.0,
                 stored: k.store_write_count,
                 removed: k.is_removed,
+                diverged: k.has_diverged,
             }),
             active: self.is_forwarding_active_active,
             settled: self.is_settled,
             stamp_arrival_ns: self.contact_stamp_received_at.map_or(0, |at| at.0),
+            history: self.history.map(|h| wire::HistoryDigest { term: h.term, events: h.events }),
+            copy: self.state_copy_index,
+            starting: self.is_starting_timeline,
+            outdated: self.is_store_outdated,
         }
     }
 
@@ -404,10 +429,15 @@ impl Heartbeat {
                 store_id: RaftId(k.store),
                 store_write_count: k.stored,
                 is_removed: k.removed,
+                has_diverged: k.diverged,
             }),
             is_forwarding_active_active: w.active,
             is_settled: w.settled,
             contact_stamp_received_at: (w.stamp_arrival_ns != 0).then_some(Instant(w.stamp_arrival_ns)),
+            history: w.history.map(|h| HistoryDigest { term: h.term, events: h.events }),
+            state_copy_index: w.copy,
+            is_starting_timeline: w.starting,
+            is_store_outdated: w.outdated,
         })
     }
 }
@@ -528,10 +558,15 @@ mod tests {
                 store_id: RaftId(u64::MAX),
                 store_write_count: 1 << 40,
                 is_removed: true,
+                has_diverged: true,
             }),
             is_forwarding_active_active: true,
             is_settled: true,
             contact_stamp_received_at: Some(Instant(u64::MAX)),
+            history: Some(HistoryDigest { term: 1 << 20, events: u32::MAX }),
+            state_copy_index: None,
+            is_starting_timeline: true,
+            is_store_outdated: false,
             health_check_results: (0..observations)
                 .map(|i| HealthObservation {
                     backend: BackendId(i as u32),

@@ -104,6 +104,12 @@ impl LocalGroupLeases {
         self.installed_tables_log_index
     }
 
+    /// Forgets the installed tables, because they belong to a log that this node no longer uses.
+    /// Returns their log index.
+    pub(super) fn forget_installed_tables(&mut self) -> u64 {
+        std::mem::take(&mut self.installed_tables_log_index)
+    }
+
     pub(super) fn set_installed_tables_log_index(&mut self, index: u64) {
         self.installed_tables_log_index = self.installed_tables_log_index.max(index);
     }

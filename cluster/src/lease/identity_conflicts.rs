@@ -8,7 +8,7 @@
 //! | peers report | cause | reaction of this node |
 //! |---|---|---|
 //! | a timestamp of this process that is ahead of its clock | the machine was reverted, including its memory | exits, so that it is restarted |
-//! | more writes than its store contains | the disk was restored or copied | stops voting and acknowledging; once there is a leader, discards its store and rejoins like a node that lost its disk |
+//! | more writes than its store contains | the disk was restored or copied | stops voting and acknowledging; once there is a leader, retires its store and rejoins like a node that lost its disk |
 //! | another live process with its id | two machines run as one node | stops voting and acknowledging while the other process is alive |
 //! | no member with its id | it was removed | raises a warning |
 //!
@@ -17,8 +17,9 @@
 //! voters the write count is not reported back, because every quorum includes the other voter,
 //! which has forgotten nothing.
 //!
-//! Peers keep these records only in memory. If all of them have restarted, nothing is detected, so
-//! a cluster that is restored as a whole continues from the restored state.
+//! Peers keep these records only in memory. If all of them have restarted, the restored store is
+//! used again. It shows as a diverged log if another node has entries that it lacks
+//! (`core::divergence`), and a cluster that is restored as a whole continues from the restored state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -69,6 +70,8 @@ pub(super) struct IdentityConflicts {
     peer_that_saw_clock_rollback: Option<NodeId>,
     /// Number of consecutive leader heartbeats that reported this node as removed.
     removal_report_count: u32,
+    /// The peers that have applied entries which do not belong to this node's history.
+    pub(super) diverged_peers: Vec<RaftId>,
 }
 
 /// A second process with another node's id.
@@ -131,6 +134,7 @@ impl IdentityConflicts {
             store_id: store,
             store_write_count: stored,
             is_removed: removed,
+            has_diverged: self.diverged_peers.contains(&newest.from),
         })
     }
 
@@ -332,6 +336,7 @@ mod tests {
         store_id: RaftId(7 << 16 | 1),
         store_write_count: 5,
         is_removed: false,
+        has_diverged: false,
     };
 
     fn receive_identity_from_peer(

@@ -14,7 +14,8 @@ use super::death_notice::{DeathNotice, DeathNoticePublisher, PreparedDeathNotice
 use super::follower::{FollowerState, LeaderProcess};
 use super::health_results::HealthCheckResults;
 use super::heartbeat::{
-    Heartbeat, HeartbeatAck, LeaderContactDeadline, MAX_HEALTH_CHECK_RESULTS, ReceiverProcessAndStoreIds,
+    Heartbeat, HeartbeatAck, HistoryDigest, LeaderContactDeadline, MAX_HEALTH_CHECK_RESULTS,
+    ReceiverProcessAndStoreIds,
 };
 use super::held_groups::{GroupOwnerAssignment, LocalGroupLeases};
 use super::identity_conflicts::IdentityConflicts;
@@ -28,6 +29,7 @@ use super::pause::PauseDetector;
 use super::peer_timing::PeerTimings;
 use super::peers::{Peer, PeerTable, PeerView};
 use super::rejected_peers::{DecryptFailure, LocalClusterStatus, RejectedPeers};
+use super::rivals::Rivals;
 use super::tenure::{GroupTenure, TenureChange, Tenures};
 use super::timeline::{DivergedLogAction, LogDivergenceTracker};
 use crate::api::{HealthObservation, HealthState, LeaseUpdate, SelfHealth};
@@ -81,6 +83,12 @@ pub struct LeaseStateMachine {
     peers: PeerTable,
     rejected_peers: RejectedPeers,
     log_divergence_tracker: LogDivergenceTracker,
+    rivals: Rivals,
+    /// The highest term that this node has used or heard of, on any timeline.
+    highest_known_term: u64,
+    /// The log index of tables that were installed for a retired store, while the data path still
+    /// reports them. The log that replaces the store may have lower indexes.
+    retired_tables_log_index: Option<u64>,
     pub(super) identity_conflicts: IdentityConflicts,
     liveness: Liveness,
     pause_detector: PauseDetector,
@@ -124,6 +132,9 @@ impl LeaseStateMachine {
             peers,
             rejected_peers: RejectedPeers::default(),
             log_divergence_tracker: LogDivergenceTracker::default(),
+            rivals: Rivals::default(),
+            highest_known_term: term,
+            retired_tables_log_index: None,
             identity_conflicts: IdentityConflicts::default(),
             liveness: Liveness::new(now),
             pause_detector: PauseDetector::default(),
@@ -325,7 +336,10 @@ impl LeaseStateMachine {
     /// Records that the data path has installed the forwarding tables for log index `index`.
     pub fn set_installed_tables_log_index(&mut self, index: u64, now: Instant) {
         self.advance_clock(now);
-        if index > self.local_group_leases.installed_tables_log_index() {
+        self.retired_tables_log_index.take_if(|old| index != *old && index <= self.local_node.applied_index);
+        if self.retired_tables_log_index.is_none()
+            && index > self.local_group_leases.installed_tables_log_index()
+        {
             self.local_group_leases.set_installed_tables_log_index(index);
             self.refresh_leases();
         }
@@ -481,6 +495,44 @@ impl LeaseStateMachine {
         self.peers.set_members(members);
     }
 
+    /// Sets the newest replication format that each member is known to read.
+    pub(crate) fn set_member_formats(&mut self, formats: BTreeMap<NodeId, u8>) {
+        self.peers.member_formats = formats;
+    }
+
+    /// Sets the digest of the applied history. Call this under the same lock as
+    /// [`LeaseStateMachine::set_assignments`], which sets the applied index.
+    pub(crate) fn set_history_digest(&mut self, digest: Option<HistoryDigest>) {
+        self.local_node.history = digest;
+    }
+
+    /// Sets the log index of this node's copy of the state. See [`Heartbeat::state_copy_index`].
+    pub(crate) fn set_state_copy_index(&mut self, index: Option<u64>) {
+        self.local_node.state_copy_index = index;
+    }
+
+    /// Sets the peers that have applied entries which do not belong to this node's history.
+    pub(crate) fn set_diverged_peers(&mut self, peers: Vec<RaftId>) {
+        self.identity_conflicts.diverged_peers = peers;
+    }
+
+    /// Gives up this node's store for that of `leader`, whose log has diverged from it. Of two such
+    /// leaders, the one with the higher term and Raft id stays.
+    pub(crate) fn yield_to_diverged_leader(&mut self, leader: RaftId, term: u64) {
+        if self.leader().is_none_or(|(own, own_term)| (term, leader) >= (own_term, own)) {
+            self.start_replacing_store(leader.node());
+        }
+    }
+
+    /// Ends all leases, and has the Raft thread retire the store and join the cluster of `node`.
+    pub(crate) fn start_replacing_store(&mut self, node: NodeId) {
+        let timeline = self.log_divergence_tracker.own_log_history_id;
+        if self.log_divergence_tracker.start_adopting_peer_log(node, timeline) {
+            self.drop_leases_and_assignments();
+            self.outbox.wake_raft_thread();
+        }
+    }
+
     /// Sets the nodes that always receive heartbeats: the members and the peers in the node file.
     pub(crate) fn set_permanent_peers(
         &mut self,
@@ -516,6 +568,8 @@ impl LeaseStateMachine {
         if self.voters != voters && voters.len() > 1 {
             self.peer_timings.record_voter_change(self.now);
         }
+        // A restarted node finds that its log goes on after standalone mode.
+        self.local_node.is_starting_timeline &= voters.len() <= 1;
         self.voters.clone_from(&voters);
         if let Some(l) = &mut self.leader_state {
             l.set_voters(voters);
@@ -528,19 +582,40 @@ impl LeaseStateMachine {
         self.log_divergence_tracker.own_log_history_id = timeline;
     }
 
-    /// Starts a new log history (timeline) under a new Raft id when this node enters standalone
-    /// mode.
-    pub(crate) fn activate_standalone_log_history(&mut self, me: RaftId, timeline: u64, now: Instant) {
-        self.advance_clock(now);
+    /// Records that the first write of a new log history (timeline) has been submitted, or that this
+    /// node has restarted in standalone mode.
+    ///
+    /// Safety (clean stop): from now on, this node may restart as the only voter. Its peer must
+    /// therefore not take a shutdown for a clean stop.
+    pub(crate) fn begin_standalone_log_history(&mut self) {
         self.stop_leading();
+        self.local_node.is_starting_timeline = true;
+        self.peers.schedule_heartbeats();
+    }
+
+    /// Switches to a new log history (timeline) under a new Raft id, once its first write is on
+    /// disk. Returns `false` if this node has yielded to another node in the meantime.
+    pub(crate) fn activate_standalone_log_history(
+        &mut self,
+        (cluster, me): (u64, RaftId),
+        timeline: u64,
+        now: Instant,
+    ) -> bool {
+        self.advance_clock(now);
+        if self.winning_node_and_log_history().is_some() && !SafetyRule::YieldIsFinal.is_disabled() {
+            return false;
+        }
+        self.stop_leading();
+        self.set_cluster_id(cluster);
         self.local_node.raft_id = me;
         self.log_divergence_tracker.own_log_history_id = timeline;
         self.follower_state.leader = None;
         self.peers.clear_acknowledgements();
         self.peers.schedule_heartbeats();
+        true
     }
 
-    /// Resets the state after the store was emptied. The node gets a new Raft id and keeps its
+    /// Resets the state after the store was retired. The node gets a new Raft id and keeps its
     /// peers' addresses.
     pub(crate) fn reset_after_store_discarded(&mut self, me: RaftId, now: Instant) {
         self.advance_clock(now);
@@ -549,6 +624,11 @@ impl LeaseStateMachine {
         self.local_node.cluster_id = 0;
         self.local_node.chosen_founder_node = None;
         self.local_node.applied_index = 0;
+        self.local_node.history = None;
+        self.local_node.is_starting_timeline = false;
+        self.highest_known_term = self.highest_known_term();
+        let installed = self.local_group_leases.forget_installed_tables();
+        self.retired_tables_log_index.get_or_insert(installed);
         self.follower_state.reset_after_store_discarded(self.now);
         self.voters.clear();
         self.liveness.reset_log_indexes();
@@ -569,6 +649,7 @@ impl LeaseStateMachine {
     pub fn may_vote(&self, now: Instant) -> bool {
         now >= self.no_vote_period_ends_at()
             && self.winning_node_and_log_history().is_none()
+            && self.rival(now).is_none()
             && !self.is_barred_from_voting()
     }
 
@@ -619,6 +700,7 @@ impl LeaseStateMachine {
         self.advance_clock(now);
         self.reject_leaders_below_term(term);
         self.leader_state = Some(LeaderState::new(term, self.now, voters));
+        self.local_node.is_starting_timeline = false;
         self.record_disturbance();
         self.follower_state.last_election_term = term;
         self.follower_state.leader = None;
@@ -802,6 +884,23 @@ impl LeaseStateMachine {
         self.follower_state.min_accepted_term
     }
 
+    /// Returns the highest term that this node has used or heard of, on any timeline.
+    pub(crate) fn highest_known_term(&self) -> u64 {
+        self.highest_known_term.max(self.term())
+    }
+
+    /// Returns a node that serves another timeline or is about to. See [`super::rivals`].
+    pub(crate) fn rival(&self, now: Instant) -> Option<NodeId> {
+        self.rivals.current(&self.timing, now)
+    }
+
+    /// Returns the nodes that now belong to another cluster, and whether each of them leads or owns
+    /// a group there.
+    pub(crate) fn nodes_in_other_cluster(&self, now: Instant) -> Vec<(NodeId, bool)> {
+        let window = self.timing.max_election_timeout.as_nanos() as u64;
+        self.rejected_peers.nodes_in_other_cluster(Instant(now.0.saturating_sub(window)))
+    }
+
     /// Returns when this node's leader lease expires, or a time in the past if it has none.
     pub fn lease_expires_at(&self) -> Instant {
         self.leader_state.as_ref().map_or(Instant::default(), |l| l.lease_expires_at)
@@ -926,7 +1025,7 @@ impl LeaseStateMachine {
 
     /// Returns the node whose Raft log will replace this node's diverged log, together with the ID
     /// of the winning log history. During the replacement, this node holds no leases and waits for
-    /// the Raft thread to reset the store.
+    /// the Raft thread to retire the store.
     pub(crate) fn winning_node_and_log_history(&self) -> Option<(NodeId, u64)> {
         self.log_divergence_tracker.winning_node_and_log_history()
     }
@@ -1084,7 +1183,16 @@ impl LeaseStateMachine {
         if self.pause_detector.observe_heartbeat(&beat, process, self.now, &strictest) {
             self.end_all_leases();
         }
-        if has_cluster && beat.raft_log_history_id != self.log_divergence_tracker.own_log_history_id {
+        self.highest_known_term = self.highest_known_term.max(beat.term).max(beat.raft_log_history_id);
+        let is_on_other_timeline =
+            has_cluster && beat.raft_log_history_id != self.log_divergence_tracker.own_log_history_id;
+        if self.rivals.observe_heartbeat(&beat, is_on_other_timeline, process.0, &self.timing, self.now)
+            && self.is_leading()
+        {
+            self.end_all_leases();
+            self.stop_leading();
+        }
+        if is_on_other_timeline {
             self.handle_diverged_peer_heartbeat(node, &beat);
             return Err(HeartbeatIgnoreReason::OtherTimeline);
         }
@@ -1200,7 +1308,9 @@ impl LeaseStateMachine {
             self.all_active_groups.extend_leader_contact(until);
             // This machine may have been paused during the election. The new leader's first
             // heartbeats then wait in the queue, and were sent too early to reveal the pause.
-            if c.receiver_heartbeat_sent_at >= self.follower_state.last_election_seen_at {
+            if c.receiver_heartbeat_sent_at >= self.follower_state.last_election_seen_at
+                || SafetyRule::FreshGrant.is_disabled()
+            {
                 grants.iter().for_each(|o| self.local_group_leases.record_lease_grant(*o, until));
             }
         }
@@ -1275,18 +1385,16 @@ impl LeaseStateMachine {
         let is_accepted_process = beat
             .receiver_process_and_store_ids
             .is_none_or(|known| known.instance_id == self.local_node.instance_id);
-        if beat.is_leader
-            && beat.term >= self.follower_state.min_accepted_term
-            && self.is_store_outdated()
-            && is_accepted_process
-            && self
-                .log_divergence_tracker
-                .start_adopting_peer_log(node, self.log_divergence_tracker.own_log_history_id)
-        {
-            // The leader has the entries that this store lacks. The Raft thread now empties the
-            // store and rejoins the cluster. It handles a diverged log history in the same way.
-            self.drop_leases_and_assignments();
-            self.outbox.wake_raft_thread();
+        if !beat.is_leader || !is_accepted_process {
+            return;
+        }
+        if beat.term >= self.follower_state.min_accepted_term && self.is_store_outdated() {
+            // The leader has the entries that this store lacks.
+            self.start_replacing_store(node);
+        }
+        let known = beat.receiver_process_and_store_ids;
+        if known.is_some_and(|known| known.has_diverged && known.store_id == self.local_node.raft_id) {
+            self.yield_to_diverged_leader(beat.from, beat.term);
         }
     }
 
@@ -1415,7 +1523,9 @@ impl LeaseStateMachine {
             applied_index: self.local_node.applied_index,
             installed_tables_log_index: self.local_group_leases.installed_tables_log_index(),
             health: self.liveness.health().clone(),
-            stepping_down: self.local_node.stepping_down,
+            stepping_down: self.local_node.stepping_down
+                && (!self.local_node.is_starting_timeline
+                    || SafetyRule::NoCleanStopWhileStarting.is_disabled()),
             chosen_founder_node: self.local_node.chosen_founder_node,
             leader_contact_deadline: None,
             lease_grants: Vec::new(),
@@ -1435,6 +1545,10 @@ impl LeaseStateMachine {
             is_forwarding_active_active: self.all_active_groups.is_forwarding(),
             is_settled: false,
             contact_stamp_received_at: None,
+            history: self.local_node.history,
+            state_copy_index: self.local_node.state_copy_index.filter(|_| self.local_node.cluster_id == 0),
+            is_starting_timeline: self.local_node.is_starting_timeline,
+            is_store_outdated: self.is_store_outdated(),
         }
     }
 }
@@ -1530,7 +1644,17 @@ impl LeaseStateMachine {
 /// Shared helpers.
 impl LeaseStateMachine {
     pub(super) fn advance_clock(&mut self, now: Instant) {
-        self.now = self.now.max(now);
+        let before = self.now;
+        self.now = before.max(now);
+        // The only voter renews its lease without any acknowledgement. After a stall, it must first
+        // read its heartbeats, because a node that was rejoining may have taken over meanwhile.
+        let timeout = self.timing.min_election_timeout;
+        if now.duration_since(before) >= timeout
+            && self.voters.len() == 1
+            && self.peers.iter().any(|p| p.is_alive(before, timeout))
+        {
+            self.stop_leading();
+        }
     }
 
     /// On a leader, extends the leader lease and the grants for its own groups. On every node,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use komainu_proto::domain::NodeId;
 
+use super::heartbeat::HistoryDigest;
 use crate::api::NodeIdentity;
 use crate::config::Config;
 use crate::ownership::GroupOwnership;
@@ -26,6 +27,12 @@ pub(super) struct LocalNode {
     pub(super) stepping_down: bool,
     /// Log index up to which the replicated state is applied.
     pub(super) applied_index: u64,
+    /// Identifies the history up to `applied_index`.
+    pub(super) history: Option<HistoryDigest>,
+    /// See [`super::Heartbeat::state_copy_index`].
+    pub(super) state_copy_index: Option<u64>,
+    /// Whether this node has begun to enter standalone mode, and does not lead yet.
+    pub(super) is_starting_timeline: bool,
     /// Nodes that have a copy of this node's tracked connections.
     pub(super) synced_standbys: Option<Vec<NodeId>>,
     /// The groups for which this node has a full copy of the tracked connections. Each entry
@@ -44,6 +51,9 @@ impl LocalNode {
             chosen_founder_node: None,
             stepping_down: false,
             applied_index: 0,
+            history: None,
+            state_copy_index: None,
+            is_starting_timeline: false,
             synced_standbys: None,
             groups_with_synced_flows: Vec::new(),
         }

@@ -118,6 +118,7 @@
 //! | [`identity_conflicts`] | detection of cloned nodes and of nodes restored to an earlier state |
 //! | [`rejected_peers`] | nodes whose heartbeats are rejected, and the reasons |
 //! | [`timeline`] | heartbeats from nodes that diverged in standalone mode |
+//! | [`rivals`] | a node that serves another timeline and cannot hear this node |
 //! | [`death_notice`] | the death notice that is sent when this process exits |
 //! | [`output`] | the actions that the heartbeat thread executes |
 
@@ -141,6 +142,7 @@ mod pause;
 mod peer_timing;
 mod peers;
 mod rejected_peers;
+mod rivals;
 mod tenure;
 #[cfg(test)]
 mod tests;
@@ -149,8 +151,8 @@ mod timeline;
 pub use crate::ownership::GroupOwnership;
 pub use death_notice::{DEATH_NOTICE_MAX_BYTES, DeathNotice, PreparedDeathNotice};
 pub use heartbeat::{
-    HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, LeaderContactDeadline, MAX_GROUPS_PER_LIST,
-    MAX_HEALTH_CHECK_RESULTS, ReceiverProcessAndStoreIds,
+    HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, HistoryDigest, LeaderContactDeadline,
+    MAX_GROUPS_PER_LIST, MAX_HEALTH_CHECK_RESULTS, ReceiverProcessAndStoreIds,
 };
 pub use held_groups::GroupOwnerAssignment;
 pub use lease_core::{HeartbeatIgnoreReason, LeaseStateMachine};

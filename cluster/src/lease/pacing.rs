@@ -171,6 +171,11 @@ fn has_same_status(a: &Heartbeat, b: &Heartbeat) -> bool {
         raft_log_history_id,
         store_write_count,
         is_forwarding_active_active,
+        state_copy_index,
+        is_starting_timeline,
+        is_store_outdated,
+        // This changes only together with `applied_index`.
+        history: _,
         // These never change within a process.
         instance_id: _,
         identity: _,
@@ -195,6 +200,8 @@ fn has_same_status(a: &Heartbeat, b: &Heartbeat) -> bool {
         && (*raft_log_history_id, *store_write_count) == (b.raft_log_history_id, b.store_write_count)
         && (*stepping_down, *chosen_founder_node) == (b.stepping_down, b.chosen_founder_node)
         && *is_forwarding_active_active == b.is_forwarding_active_active
+        && (*state_copy_index, *is_starting_timeline) == (b.state_copy_index, b.is_starting_timeline)
+        && *is_store_outdated == b.is_store_outdated
         && *health == b.health
         && *released_groups == b.released_groups
         && held_leases.iter().map(|held| held.0).eq(b.held_leases.iter().map(|held| held.0))

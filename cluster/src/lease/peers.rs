@@ -8,7 +8,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role};
 
-use super::heartbeat::{Heartbeat, HeartbeatAck, LeaderContactDeadline};
+use super::heartbeat::{Heartbeat, HeartbeatAck, HistoryDigest, LeaderContactDeadline};
 use super::limits::MAX_PEERS;
 use super::local_node::LocalNode;
 use crate::api::{NodeIdentity, SelfHealth};
@@ -62,6 +62,19 @@ pub struct PeerView {
     pub groups_with_synced_flows: Vec<GroupId>,
     /// Whether the peer forwards for `all_active` groups.
     pub is_forwarding_active_active: bool,
+    /// The highest term that the peer has seen, and whether it leads in that term.
+    pub term: u64,
+    pub is_leader: bool,
+    /// The ID of the peer's log history.
+    pub timeline: u64,
+    /// Identifies the history that the peer has applied up to `applied_index`.
+    pub history: Option<HistoryDigest>,
+    /// See [`Heartbeat::state_copy_index`].
+    pub state_copy_index: Option<u64>,
+    /// Whether the peer does not vote, because its store is an old copy.
+    pub is_store_outdated: bool,
+    /// The newest replication format that the peer can read.
+    pub format: u8,
 }
 
 /// The heartbeat state that this node keeps for one other node.
@@ -164,6 +177,13 @@ impl Peer {
             synced_standbys: beat.synced_standbys.clone(),
             groups_with_synced_flows: beat.groups_with_synced_flows.clone(),
             is_forwarding_active_active: beat.is_forwarding_active_active && alive,
+            term: beat.term,
+            is_leader: beat.is_leader,
+            timeline: beat.raft_log_history_id,
+            history: beat.history,
+            state_copy_index: beat.state_copy_index,
+            is_store_outdated: beat.is_store_outdated,
+            format: beat.max_format_version,
         })
     }
 
@@ -290,6 +310,8 @@ pub(super) struct PeerTable {
     peers: BTreeMap<NodeId, Peer>,
     /// The members in the locally applied state.
     members: BTreeSet<NodeId>,
+    /// The newest replication format that each member can read, according to the replicated state.
+    pub(super) member_formats: BTreeMap<NodeId, u8>,
     /// A node is unreachable when its newest heartbeat is older than this.
     peer_unreachable_timeout: Duration,
 }
@@ -299,6 +321,7 @@ impl PeerTable {
         PeerTable {
             peers: BTreeMap::new(),
             members: BTreeSet::new(),
+            member_formats: BTreeMap::new(),
             peer_unreachable_timeout: unreachable_after,
         }
     }
@@ -451,6 +474,7 @@ impl PeerTable {
         let lacking = others.filter_map(|id| match self.last_heartbeat(*id) {
             Some(h) if h.heartbeat.max_format_version >= format => None,
             Some(h) => Some(format!("{} ({})", h.heartbeat.identity.name, h.heartbeat.version)),
+            None if self.member_formats.get(id).is_some_and(|known| *known >= format) => None,
             None => Some(format!("node {} (no heartbeat since this node started)", id.0)),
         });
         let lacking: Vec<String> = lacking.collect();

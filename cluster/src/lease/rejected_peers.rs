@@ -88,6 +88,17 @@ impl RejectedPeers {
         self.in_other_cluster.remove(&node);
     }
 
+    /// Returns the nodes that were heard in another cluster after `since`, and whether each of them
+    /// leads or owns a group there.
+    pub(super) fn nodes_in_other_cluster(&self, since: Instant) -> Vec<(NodeId, bool)> {
+        let is_recent = |node: &NodeId| self.rejected_at.get(node).is_some_and(|at| *at > since);
+        self.in_other_cluster
+            .iter()
+            .filter(|(node, _)| is_recent(node))
+            .map(|(node, (_, serves))| (*node, *serves))
+            .collect()
+    }
+
     /// Records that a node has different timing settings.
     pub(super) fn record_timing_mismatch(&mut self, node: NodeId, name: &str, timing: Timing, now: Instant) {
         if self.timing_mismatches.len() < MAX_PEERS || self.timing_mismatches.contains_key(&node) {

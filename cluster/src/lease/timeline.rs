@@ -1,11 +1,11 @@
 //! Handles heartbeats from nodes whose Raft log has diverged. When a node enters standalone mode
 //! ([`crate::pair`]), it starts a new branch of the log history, called a timeline. When two
-//! diverged nodes regain contact, the node with the lower timeline ID discards its log.
+//! diverged nodes regain contact, the node with the lower timeline ID retires its store.
 //!
 //! - A heartbeat from a lower timeline gets an immediate reply, and this node announces its
 //!   addresses again.
 //! - A heartbeat from a higher timeline that echoes a heartbeat of this process ends all leases
-//!   immediately. The Raft thread then resets the store.
+//!   immediately. The Raft thread then retires the store.
 //! - A heartbeat from a higher timeline without such an echo could be an old datagram, so this node
 //!   does not yield to it.
 
@@ -15,6 +15,7 @@ use komainu_proto::domain::NodeId;
 
 use super::heartbeat::{Heartbeat, HeartbeatAck};
 use super::limits::MAX_PEERS;
+use crate::rules::SafetyRule;
 use crate::time::Instant;
 
 /// Tracks this node's log history (timeline). It also stores the heartbeats of nodes whose history
@@ -107,7 +108,9 @@ impl LogDivergenceTracker {
             .is_none_or(|m| m.timeline != beat.raft_log_history_id || m.ack.instance_id != beat.instance_id);
         Some(match (beat.raft_log_history_id > self.own_log_history_id, is_new) {
             (true, _)
-                if echoes_this_process && self.start_adopting_peer_log(node, beat.raft_log_history_id) =>
+                if echoes_this_process
+                    && !SafetyRule::YieldToHigher.is_disabled()
+                    && self.start_adopting_peer_log(node, beat.raft_log_history_id) =>
             {
                 DivergedLogAction::StartYielding
             }

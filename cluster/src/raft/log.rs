@@ -300,6 +300,7 @@ mod tests {
     #[test]
     fn restored_entries_covered_by_the_snapshot_are_left_out() {
         let restored = RestoredStore {
+            is_retired: false,
             raft_id: crate::raft::RaftId(1),
             hard_state: HardState { term: 2, vote: 1, commit: 1 },
             snapshot: test_snapshot(3, 1),

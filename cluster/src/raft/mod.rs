@@ -7,4 +7,4 @@ mod persist;
 
 pub use ids::RaftId;
 pub use log::Log;
-pub use persist::{RestoredStore, SnapshotData, StoreWrite};
+pub use persist::{RestoredStore, SnapshotData, StateCopies, StateCopy, StoreWrite};

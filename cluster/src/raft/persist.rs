@@ -1,5 +1,7 @@
 //! The writes that the Raft core sends to the store, and the state that it restores at startup.
 
+use std::sync::Arc;
+
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
 use super::RaftId;
@@ -31,6 +33,12 @@ pub struct StoreWrite {
     pub entries: Vec<Entry>,
     /// Erases the whole store before the rest of this write is applied.
     pub erase_store: bool,
+    /// Marks the store with this Raft ID as retired. Its contents stay until they are replaced, but
+    /// the node never votes under that ID again.
+    pub retired_raft_id: Option<RaftId>,
+    /// Replaces the list of unmerged states. New ones are on disk before the rest of this write, and
+    /// old ones are deleted after it.
+    pub unmerged_states: Option<Vec<StateCopy>>,
     /// Whether the write must be synced before it is reported. Writes that only advance the commit
     /// index or compact the log may be reported as soon as the operating system has them.
     pub must_fsync: bool,
@@ -50,6 +58,27 @@ pub struct RestoredStore {
     /// The total number of writes to the store. It never decreases, so a lower count reveals that
     /// an old copy was restored.
     pub store_write_count: u64,
+    /// Whether the node has stopped using this store, and waits for its replacement.
+    pub is_retired: bool,
+}
+
+/// A whole state that is kept outside the Raft log.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StateCopy {
+    /// The ID of the cluster that the state belongs to.
+    pub cluster_id: u64,
+    pub state: Arc<State>,
+}
+
+/// The copies of the state that a node finds at startup.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StateCopies {
+    /// The newest state that the node has applied, as far as administrators' changes are concerned.
+    pub last_good: Option<StateCopy>,
+    /// The states with changes that the cluster has not merged yet.
+    pub unmerged: Vec<StateCopy>,
+    /// Whether the data directory has a store or a copy that is damaged.
+    pub has_damaged_store: bool,
 }
 
 /// The payload of a snapshot: the cluster ID and the replicated state.

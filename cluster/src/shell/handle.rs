@@ -517,7 +517,7 @@ mod tests {
 
     /// Returns node 1's view of a cluster with these members.
     fn view_with_members(members: &[u64]) -> Arc<ClusterView> {
-        let member = |&id| Member { raft_id: id, node: node_identity(id), voter: true };
+        let member = |&id| Member { raft_id: id, node: node_identity(id), voter: true, format: 0 };
         let mut state = State::default();
         state.members = members.iter().map(member).collect();
         Arc::new(ClusterView {
@@ -534,6 +534,9 @@ mod tests {
             pair_status: TwoNodeClusterStatus::unpaired("a test"),
             warnings: Vec::new(),
             log_has_busy_backend: false,
+            state_copy: None,
+            has_lost_state: false,
+            unmerged_states: Vec::new(),
             heartbeat_stall_stats: StallStats::default(),
             snapshot_taken_at: crate::time::Instant::default(),
         })

@@ -17,6 +17,7 @@ mod event;
 mod event_queue;
 mod handle;
 mod heartbeat_thread;
+mod last_good_writer;
 mod listener;
 mod observation_queue;
 pub mod own_ports;

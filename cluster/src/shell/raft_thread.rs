@@ -17,6 +17,7 @@ use super::critical_threads::{AbortOnPanic, raise_thread_priority};
 use super::event::Event;
 use super::event_queue::EventReceiver;
 use super::heartbeat_thread::receiver_aad;
+use super::last_good_writer::LastGoodStateWriter;
 use super::observation_queue::HealthCheckResultQueue;
 use super::settings::PairSettings;
 use super::streams::RaftStreams;
@@ -51,6 +52,7 @@ const CLOUD_VIP_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct RaftThread {
     pub(super) raft_core: RaftStateMachine,
     pub(super) store_writer: StoreWriter,
+    pub(super) last_good_state_writer: LastGoodStateWriter,
     /// Sequence number of the latest write submitted to the store thread.
     pub(super) last_write_seq: u64,
     pub(super) events: EventReceiver,
@@ -170,9 +172,10 @@ impl RaftThread {
         for (_, answer) in self.reply_channels.drain() {
             let _ = answer.send(Err(RequestError::OutcomeUnknown));
         }
-        let RaftThread { store_writer: writer, events, .. } = self;
+        let RaftThread { store_writer: writer, last_good_state_writer, events, .. } = self;
         drop(events);
         writer.close();
+        last_good_state_writer.close();
     }
 
     /// Returns whether a graceful shutdown should stop waiting for the handover. `at` is the
@@ -301,10 +304,7 @@ impl RaftThread {
                 }
                 Output::StateChanged => self.peer_raft_streams.set_peers(&self.raft_core.other_members()),
                 Output::ProbeServiceNetwork { enabled: on } => _ = self.network_probe_needed.send_replace(on),
-                Output::DiscardedConfigChanges(orphaned) => {
-                    let kept = (self.pair_settings.save_orphaned_changes)(&orphaned);
-                    self.raft_core.handle_discarded_config_save_result(kept, clock::read_clocks());
-                }
+                Output::SaveLastGoodState(copy) => self.last_good_state_writer.save(copy),
             }
         }
         was_active

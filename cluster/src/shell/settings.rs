@@ -13,7 +13,7 @@ use crate::api::NodeIdentity;
 use crate::core::Peer;
 use crate::death_notice::DeathNoticeMemory;
 use crate::encryption::{ClusterKey, KeyError};
-use crate::pair::{DiscardedConfigChanges, TwoNodePartitionPolicy};
+use crate::pair::TwoNodePartitionPolicy;
 use crate::store::StoreError;
 use crate::timing::{Timing, TimingError};
 
@@ -47,21 +47,13 @@ pub struct PairSettings {
     pub peer_loss_policy: TwoNodePartitionPolicy,
     /// A second network path between the two nodes. Without it, they use only the cluster network.
     pub backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
-    /// A callback that saves diverged configuration changes to disk and returns true on success.
-    /// This node would otherwise lose those changes when it rejoins its peer after a partition.
-    pub save_orphaned_changes: Arc<dyn Fn(&DiscardedConfigChanges) -> bool + Send + Sync>,
 }
 
 impl PairSettings {
     /// Returns the settings for a node that is not part of a two-node cluster. Such a node never
-    /// enters standalone mode automatically, so it needs no way to save diverged configuration
-    /// changes.
+    /// enters standalone mode automatically.
     pub fn for_unpaired_node() -> PairSettings {
-        PairSettings {
-            peer_loss_policy: TwoNodePartitionPolicy::Safety,
-            backup_heartbeat_path: None,
-            save_orphaned_changes: Arc::new(|_| false),
-        }
+        PairSettings { peer_loss_policy: TwoNodePartitionPolicy::Safety, backup_heartbeat_path: None }
     }
 }
 

@@ -22,6 +22,7 @@ use super::event::{Event, MAX_QUEUED_EVENTS};
 use super::event_queue::{EventSender, event_queue};
 use super::handle::{ClusterHandle, ClusterOperations, QueryError};
 use super::heartbeat_thread::HeartbeatThread;
+use super::last_good_writer::LastGoodStateWriter;
 use super::listener::IncomingConnections;
 use super::observation_queue::HealthCheckResultQueue;
 use super::own_ports::ListenerConnectionFilter;
@@ -127,7 +128,7 @@ fn start_with_store_and_sockets(
     if let Some(restored) = &restored {
         store::reject_newer_format(&settings.data_dir, restored)?;
     }
-    let core = RaftStateMachine::start(config, restored, clock::read_clocks())?;
+    let core = RaftStateMachine::start(config, restored, store.load_state_copies(), clock::read_clocks())?;
     let lease_core = core.lease_core();
     let earlier = record_promise_duration(&settings.data_dir, settings.timing.min_election_timeout, &runtime);
     lease_core.lock().set_earlier_promise_duration(earlier);
@@ -186,6 +187,8 @@ fn start_with_store_and_sockets(
     };
     let writer =
         StoreWriter::start(store, events.clone()).map_err(system("failed to start the store thread"))?;
+    let last_good_state_writer = LastGoodStateWriter::start(settings.data_dir.clone())
+        .map_err(system("failed to start the thread that saves the state"))?;
     let runtime_alive_at = Arc::new(AtomicU64::new(clock::monotonic_now().0));
     runtime.spawn(report_runtime_liveness(Arc::downgrade(&runtime_alive_at)));
     let beat = HeartbeatThread {
@@ -210,6 +213,7 @@ fn start_with_store_and_sockets(
     let driver = RaftThread {
         raft_core: core,
         store_writer: writer,
+        last_good_state_writer,
         last_write_seq: 0,
         events: event_receiver,
         raft_wakeup_flag: raft_wakeup,

@@ -18,6 +18,12 @@ use crate::time::Instant;
 pub struct ClusterView {
     /// The replicated state, up to the last log entry that this node has applied.
     pub state: Arc<State>,
+    /// This node's copy of the state, while it has no store. `state` is empty meanwhile.
+    pub state_copy: Option<Arc<State>>,
+    /// Whether this node had a store, and has neither that store nor a copy of its state.
+    pub has_lost_state: bool,
+    /// The states whose changes this node has offered to the cluster in vain for some time.
+    pub unmerged_states: Vec<Arc<State>>,
     /// The identity of this node.
     pub node: NodeIdentity,
     /// This node's Raft ID, or 0 while the node is not a member or its store has no ID.

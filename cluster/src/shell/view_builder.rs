@@ -34,6 +34,9 @@ impl ClusterViewBuilder {
         let removed = core.lease_core().lock().is_removed();
         let base = ClusterView {
             state: core.applied_state().clone(),
+            state_copy: core.state_copy().cloned(),
+            has_lost_state: core.has_lost_state(),
+            unmerged_states: core.unmerged_states(),
             node: self.local_node.clone(),
             raft_id: if removed { 0 } else { core.raft_id().0 },
             leader: core.leader(),
@@ -166,6 +169,7 @@ impl ClusterView {
                 == (other.leader, other.term, other.is_voter, other.quorum_kind)
             && self.pair_status.equals_ignoring_time(&other.pair_status)
             && self.warnings == other.warnings
+            && self.unmerged_states.iter().map(Arc::as_ptr).eq(other.unmerged_states.iter().map(Arc::as_ptr))
             && self.log_has_busy_backend == other.log_has_busy_backend
             && self.members.iter().map(member).eq(other.members.iter().map(member))
             && self.leases.iter().map(lease).eq(other.leases.iter().map(lease))

@@ -29,20 +29,18 @@ pub struct InvariantChecker {
     voter_sets_by_leader: BTreeMap<NodeId, (u64, Vec<RaftId>, Option<Instant>)>,
     /// The revision and author of every acknowledged change.
     acknowledged_changes: Vec<(u64, String)>,
-    /// The authors of discarded configuration changes. A node saved these changes to a file before
-    /// discarding its Raft log.
-    discarded_config_change_authors: BTreeSet<String>,
+    /// Whether a store has lost writes, so that log indexes and epochs may be used again.
+    pub has_forgotten_writes: bool,
 }
 
 impl InvariantChecker {
     /// Checks that at most one node answers ARP/ND for each VIP group at time `t`, and that epochs
-    /// never decrease. If `split` is true, a two-node cluster is partitioned, and both nodes may
-    /// answer in standalone mode.
+    /// never decrease. `may_share` says whether a machine may answer beside another one.
     pub fn check_leases(
         &mut self,
         machines: &BTreeMap<u64, Machine>,
         t: SimTime,
-        split: bool,
+        may_share: impl Fn(&Machine) -> bool,
     ) -> Result<(), String> {
         let groups: BTreeSet<GroupId> =
             machines.values().flat_map(|m| m.data_path_leases.keys().copied()).collect();
@@ -53,11 +51,10 @@ impl InvariantChecker {
                 .filter(|m| !m.has_undetected_pause(t))
                 .filter_map(|m| Some((m.identity.id, m.valid_lease_epoch(group, t)?)))
                 .collect();
-            let both_solo = split && holders.iter().all(|(node, _)| machines[&node.0].is_standalone_mode);
-            if holders.len() > 1 && !both_solo {
+            if holders.len() > 1 && !holders.iter().all(|(node, _)| may_share(&machines[&node.0])) {
                 return Err(format!("group {} has more than one owner: {holders:?}", group.0));
             }
-            for (node, epoch) in holders {
+            for (node, epoch) in holders.into_iter().filter(|_| !self.has_forgotten_writes) {
                 let highest =
                     self.highest_ownership_epochs.entry((group, timeline(epoch))).or_insert((epoch, node));
                 if epoch < highest.0 || (epoch == highest.0 && node != highest.1) {
@@ -100,6 +97,11 @@ impl InvariantChecker {
         Ok(())
     }
 
+    /// Forgets the voters of a node whose disk was reverted, because it may lead in that term again.
+    pub fn forget_voters_of(&mut self, node: NodeId) {
+        self.voter_sets_by_leader.remove(&node);
+    }
+
     /// Checks that all nodes of a cluster have the same state at the same log index.
     pub fn check_state_agreement(
         &mut self,
@@ -108,6 +110,7 @@ impl InvariantChecker {
         state: &Arc<State>,
     ) -> Result<(), String> {
         match self.cluster_states_by_log_index.get(&(cluster, state.index)) {
+            _ if self.has_forgotten_writes => Ok(()),
             Some(known) if **known != **state => Err(format!(
                 "node {} has a different state at index {} than the other nodes",
                 node.0, state.index
@@ -128,26 +131,21 @@ impl InvariantChecker {
         self.acknowledged_changes.push((revision, who));
     }
 
-    /// Records the authors of discarded configuration changes. A node saved these changes to a file
-    /// before discarding its Raft log.
-    pub fn record_discarded_config_changes(&mut self, who: impl Iterator<Item = String>) {
-        self.discarded_config_change_authors.extend(who);
-    }
-
     /// Returns the number of acknowledged changes.
     pub fn acknowledged_change_count(&self) -> usize {
         self.acknowledged_changes.len()
     }
 
-    /// Checks that no acknowledged configuration change was lost. Each change must be in the
-    /// cluster state, unless a node saved it to a file before discarding the Raft log. The check
-    /// skips changes that are older than the retained history.
+    /// Checks that no acknowledged configuration change was lost. Each change must be in the history
+    /// of the active state or of a state that is kept as a conflict. The check skips changes that are
+    /// older than the retained history.
     pub fn check_no_change_lost(&self, state: &State) -> Result<(), String> {
         let first = state.history.front().map_or(0, |r| r.revision);
+        let kept = || state.conflicts.iter().flat_map(|conflict| &conflict.state.events);
         for (revision, who) in self.acknowledged_changes.iter().filter(|(revision, _)| *revision >= first) {
             match state.revision(*revision) {
                 Some(r) if r.who == *who => {}
-                _ if self.discarded_config_change_authors.contains(who) => {}
+                _ if kept().any(|event| event.who == *who) => {}
                 found => {
                     return Err(format!(
                         "revision {revision} was acknowledged to {who}, but its author in the state is {:?}",

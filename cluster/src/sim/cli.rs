@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::conditions::NetworkAndDiskConditions;
 use super::faults::{self, Violation, ViolationKind};
+use super::history::FIRST_HISTORY_SEED;
 use super::plan::{FIRST_TWO_NODE_SEED, FaultPlan};
 use super::rare_faults::{self, Scenario};
 use crate::rules::SafetyRule;
@@ -31,6 +32,7 @@ const USAGE: &str =
   --seeds      number of seeds to run (default: 10000)
   --first      first seed (default: 1)
   --pairs      number of additional runs of a pair without a witness (default: a quarter of --seeds)
+  --histories  number of additional runs in which histories diverge (default: a quarter of --seeds)
   --threads    number of parallel runs (default: one per CPU)
   --out        directory for transcripts of failures (default: target/sim)
   --mutate     first disable each safety rule in turn, and fail if that is not detected
@@ -59,6 +61,8 @@ struct Options {
     first_seed: u64,
     /// Number of additional runs that simulate a pair without a witness.
     pair_run_count: u64,
+    /// Number of additional runs in which histories can diverge.
+    history_run_count: u64,
     thread_count: usize,
     output_dir: PathBuf,
     mutation_testing_enabled: bool,
@@ -79,7 +83,10 @@ pub fn main(args: impl Iterator<Item = String>) -> u8 {
     panic::set_hook(Box::new(|info| LAST_PANIC_MESSAGE.set(info.to_string().replace('\n', ": "))));
     let missed = if options.mutation_testing_enabled { run_mutation_tests(&options) } else { 0 };
     let (failed, worst) = run_seeds(&options);
-    println!("{} passed, {failed} failed", options.seed_count + options.pair_run_count - failed);
+    println!(
+        "{} passed, {failed} failed",
+        options.seed_count + options.pair_run_count + options.history_run_count - failed
+    );
     match worst {
         Some(ViolationKind::Safety) => 11,
         Some(ViolationKind::Crash) => 10,
@@ -96,19 +103,21 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
         seed_count: 10_000,
         first_seed: 1,
         pair_run_count: 0,
+        history_run_count: 0,
         thread_count: threads,
         output_dir: out,
         mutation_testing_enabled: false,
         safety_rule_to_disable: None,
         shrink_failing_plans: true,
     };
-    let mut pairs = None;
+    let (mut pairs, mut histories) = (None, None);
     while let Some(flag) = args.next() {
         let mut value = || args.next().ok_or_else(|| format!("the option {flag} requires a value"));
         let number = |text: String| text.parse::<u64>().map_err(|e| format!("{flag} {text}: {e}"));
         match flag.as_str() {
             "--seeds" => o.seed_count = number(value()?)?,
             "--pairs" => pairs = Some(number(value()?)?),
+            "--histories" => histories = Some(number(value()?)?),
             "--first" => o.first_seed = number(value()?)?,
             "--threads" => o.thread_count = number(value()?)?.clamp(1, 1024) as usize,
             "--out" => o.output_dir = PathBuf::from(value()?),
@@ -130,7 +139,10 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
     o.pair_run_count = pairs.unwrap_or(o.seed_count / CLUSTER_RUNS_PER_PAIR_RUN);
     let end = o.first_seed.checked_add(o.seed_count).ok_or("the sum of --first and --seeds is too large")?;
     // If the requested seeds already simulate two-node clusters, do not add further two-node runs.
-    o.pair_run_count = if end > FIRST_TWO_NODE_SEED { 0 } else { o.pair_run_count };
+    o.history_run_count = histories.unwrap_or(o.seed_count / CLUSTER_RUNS_PER_PAIR_RUN);
+    if end > FIRST_TWO_NODE_SEED {
+        (o.pair_run_count, o.history_run_count) = (0, 0);
+    }
     Ok(o)
 }
 
@@ -188,8 +200,12 @@ fn run_seeds(o: &Options) -> (u64, Option<ViolationKind>) {
         true
     };
     for_each_seed(o.first_seed..o.first_seed + o.seed_count, o.thread_count, run_seed);
-    let pairs = FIRST_TWO_NODE_SEED.saturating_add(o.first_seed);
-    for_each_seed(pairs..pairs + o.pair_run_count, o.thread_count, run_seed);
+    for (family, count) in
+        [(FIRST_TWO_NODE_SEED, o.pair_run_count), (FIRST_HISTORY_SEED, o.history_run_count)]
+    {
+        let first = family.saturating_add(o.first_seed);
+        for_each_seed(first..first + count, o.thread_count, run_seed);
+    }
     (failed.into_inner(), worst.into_inner().expect("no panic"))
 }
 
@@ -203,10 +219,12 @@ fn run_mutation_tests(o: &Options) -> usize {
             return !is_detected_by_scenario(*rule, scenario);
         }
         let found = Mutex::new(None::<(u64, Violation)>);
-        for_each_seed(1..MAX_SEEDS_PER_MUTATION + 1, o.thread_count, |seed| {
+        let first = if rule.concerns_histories() { FIRST_HISTORY_SEED + 1 } else { 1 };
+        for_each_seed(first..first + MAX_SEEDS_PER_MUTATION, o.thread_count, |seed| {
             if let Err(violation) =
                 rule.run_while_disabled(|| run_catching_panics(&FaultPlan::generate(seed)))
-                && violation.kind != ViolationKind::Liveness
+                && (violation.kind != ViolationKind::Liveness || rule.concerns_histories())
+                && run_catching_panics(&FaultPlan::generate(seed)).is_ok()
             {
                 let mut found = found.lock().expect("no panic");
                 if found.as_ref().is_none_or(|(first, _)| seed < *first) {

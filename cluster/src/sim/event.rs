@@ -62,10 +62,17 @@ pub(super) enum Event {
         node: u64,
         generation: u64,
     },
-    OrphanedChangesSaved {
+    LastGoodStateSaved {
         node: u64,
         generation: u64,
-        authors: Vec<String>,
+    },
+    /// A stalled Raft thread continues.
+    RunRaftThread {
+        node: u64,
+    },
+    /// The heartbeat thread handles a heartbeat that has waited for the lock.
+    RunHeartbeatThread {
+        node: u64,
     },
     /// A monitor process reacts to the daemon's exit, in several steps. The first step stops the
     /// data path from answering ARP/ND. Every step notifies the other nodes that the daemon has

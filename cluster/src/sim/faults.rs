@@ -7,6 +7,7 @@ use std::fmt;
 use komainu_proto::domain::{GroupId, Role};
 
 use super::conditions::NetworkAndDiskConditions;
+use super::history::{self, FIRST_HISTORY_SEED};
 use super::machine::Machine;
 use super::plan::{Action, FaultPlan};
 use super::readiness::BackendPaths;
@@ -75,7 +76,7 @@ impl fmt::Display for Violation {
     }
 }
 
-fn liveness_violation(text: impl Into<String>) -> Violation {
+pub(super) fn liveness_violation(text: impl Into<String>) -> Violation {
     Violation { kind: ViolationKind::Liveness, text: text.into() }
 }
 
@@ -138,10 +139,20 @@ pub(super) fn run_fault_plan_in_world(w: &mut World, plan: &FaultPlan) -> Result
     if !w.run_until(w.now + MAX_RECOVERY_TIME, |w| w.invariant_checker.acknowledged_change_count() > 0)? {
         return Err(liveness_violation("the first change was not acknowledged"));
     }
+    let is_history_run = plan.seed >= FIRST_HISTORY_SEED;
+    if is_history_run {
+        w.begin_history_run()?;
+    }
     w.network_and_disk_conditions = plan.conditions;
     for step in &plan.steps {
         w.run_for(step.delay)?;
+        if is_history_run {
+            w.before_history_step();
+        }
         perform_fault_plan_action(w, plan, &step.action)?;
+    }
+    if is_history_run {
+        return history::finish(w);
     }
     stop_faults(w)?;
     check_recovery(w, plan)?;
@@ -359,6 +370,7 @@ fn perform_fault_plan_action(w: &mut World, plan: &FaultPlan, action: &Action) -
             w.machine(*node).disk.simulate_disk_loss();
             w.start_node(*node)?;
         }
+        Action::History(action) => history::perform(w, action)?,
         Action::Change { node, leader } => {
             let asked = w.leader().filter(|_| *leader).unwrap_or(*node);
             w.submit_config_change(asked, plan.group_count)?;
@@ -383,14 +395,14 @@ fn can_lose_a_disk(w: &World) -> bool {
         && w.machines.values().all(|m| m.voters_on_disk(w.now) == own)
 }
 
-fn stop_faults(w: &mut World) -> Result<(), String> {
+pub(super) fn stop_faults(w: &mut World) -> Result<(), String> {
     w.log(0, || "all faults stop".to_owned());
     w.stop_client_flows();
     w.network_and_disk_conditions = NetworkAndDiskConditions::HEALTHY;
     w.restore_links();
     let ids: Vec<u64> = w.machines.keys().copied().collect();
     for id in ids {
-        w.machine(id).fsync_duration_override = None;
+        (w.machine(id).fsync_duration_override, w.machine(id).disk_stalled_until) = (None, 0);
         if !w.machine(id).is_eligible_to_own {
             w.set_node_ownership_eligibility(id, true)?;
         }

@@ -37,7 +37,7 @@ impl World {
         {
             self.run_hook(node, group, change)?;
         }
-        let World { machines, owners_by_epoch, now, .. } = self;
+        let World { machines, owners_by_epoch, now, invariant_checker, .. } = self;
         let machine = machines.get_mut(&node).expect("the node exists in the simulation");
         let Some(process) = &machine.process else { return Ok(()) };
         let state = process.raft_core.applied_state();
@@ -61,6 +61,7 @@ impl World {
             owners_by_epoch.insert((group, epoch), node);
             if let Some(before) =
                 before.filter(|b| *b < epoch && timeline_of_epoch(*b) == timeline_of_epoch(epoch))
+                && !invariant_checker.has_forgotten_writes
                 && owners_by_epoch.range((group, before)..(group, epoch)).any(|(_, owner)| *owner != node)
             {
                 return Err(format!("n{node} has regained group {} without running any hook", group.0));

@@ -67,7 +67,6 @@ impl World {
     }
 
     /// Stops a node's process after it has handed over its groups and its leadership.
-    #[cfg(test)]
     pub(super) fn stop_gracefully(&mut self, node: u64) -> Result<(), String> {
         if let Some(p) = self.node_process(node) {
             p.lease_core.lock().set_stepping_down(true);

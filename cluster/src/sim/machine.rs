@@ -19,7 +19,7 @@ use crate::flowsync::model::SimFlowTable;
 use crate::lease::{LeaseStateMachine, PreparedDeathNotice};
 use crate::pair::TwoNodePartitionPolicy;
 use crate::priority_mutex::PriorityMutex;
-use crate::raft::{RaftId, StoreWrite};
+use crate::raft::{RaftId, StateCopy, StoreWrite};
 use crate::store::{MemoryStore, Store};
 use crate::time::Instant;
 use crate::timing::Timing;
@@ -48,6 +48,14 @@ pub struct Machine {
     pub disk: MemoryStore,
     /// If set, the duration of every write, which overrides the simulation's disk conditions.
     pub fsync_duration_override: Option<SimTime>,
+    /// No write completes before this time.
+    pub disk_stalled_until: SimTime,
+    /// A copy of the disk, with the markers that it holds.
+    pub backup: Option<(MemoryStore, BTreeSet<u64>)>,
+    /// The markers of the [`super::history::Ledger`] that the node has had time to save.
+    pub saved_markers: BTreeSet<u64>,
+    /// The Raft thread handles nothing until this time.
+    pub raft_stalled_until: SimTime,
     /// Whether all writes fail.
     pub disk_full: bool,
     /// The leases in the data path. They remain when the process dies.
@@ -86,6 +94,8 @@ pub struct Machine {
     pub pair_policy: TwoNodePartitionPolicy,
     /// Whether the last applied cluster state indicates standalone mode.
     pub is_standalone_mode: bool,
+    /// When the node last left standalone mode. Its lease from that mode may still be valid.
+    pub left_standalone_mode_at: Option<SimTime>,
     /// The simulated time at which the process was started.
     pub process_started_at: SimTime,
     /// The time of this node's last contact with a majority. A leader has contact while a majority
@@ -118,6 +128,8 @@ pub struct Process {
     pub flow_sync: Option<FlowSyncState>,
     /// Pending disk writes in order, each with its simulated completion time.
     pub pending_writes: VecDeque<(StoreWrite, SimTime)>,
+    /// The last good state that is being saved.
+    pub pending_last_good_state: Option<StateCopy>,
     /// The Raft log index of the newest forwarding tables that were scheduled for installation.
     pub newest_forwarding_tables_log_index: u64,
     /// The log index of the last cluster state that the simulator inspected.
@@ -155,6 +167,10 @@ impl Machine {
             clock_drift_ppm: 0,
             disk: MemoryStore::new(),
             fsync_duration_override: None,
+            disk_stalled_until: 0,
+            backup: None,
+            saved_markers: BTreeSet::new(),
+            raft_stalled_until: 0,
             disk_full: false,
             data_path_leases: BTreeMap::new(),
             flow_table: SimFlowTable::default(),
@@ -174,6 +190,7 @@ impl Machine {
             is_eligible_to_own: true,
             pair_policy: TwoNodePartitionPolicy::Safety,
             is_standalone_mode: false,
+            left_standalone_mode_at: None,
             process_started_at: 0,
             last_quorum_contact_at: 0,
             service_network_probe: None,
@@ -254,12 +271,13 @@ impl Machine {
             lease_core,
             flow_sync: None,
             pending_writes: VecDeque::new(),
+            pending_last_good_state: None,
             newest_forwarding_tables_log_index: 0,
             applied_log_index: 0,
             last_logged_raft_role: (false, 0, Vec::new()),
         });
         self.wake_at = None;
-        self.paused_until = 0;
+        (self.paused_until, self.raft_stalled_until) = (0, 0);
         self.messages_while_frozen.clear();
     }
 
@@ -295,7 +313,8 @@ impl Machine {
             two_node_partition_policy: self.pair_policy,
         };
         let restored = disk.load().expect("memory can be read");
-        RaftStateMachine::start(config, restored, self.now(t)).expect("the store is in order")
+        RaftStateMachine::start(config, restored, disk.load_state_copies(), self.now(t))
+            .expect("the store is in order")
     }
 
     /// Returns the lease's epoch if the data path answers for the group at the simulated time `t`.

@@ -5,7 +5,7 @@
 //! reorders messages, and links are cut in one or both directions. Nodes are paused, killed and
 //! restarted, lose unsynced writes, and have clocks that drift up to the allowed limit. The
 //! invariants are checked after every event ([`check`]), and once the faults stop, the cluster must
-//! recover within a deadline.
+//! recover within a deadline. The runs in [`history`] add faults that make histories diverge.
 
 mod all_active;
 pub mod check;
@@ -17,6 +17,7 @@ mod eligibility;
 pub mod event;
 pub mod faults;
 pub mod flow_sync;
+pub mod history;
 pub mod hooks;
 mod lifecycle;
 pub mod machine;
@@ -34,6 +35,7 @@ mod restored_disk;
 #[cfg(test)]
 mod scenarios;
 pub mod service_network;
+mod threads;
 pub mod time;
 mod timing_change;
 mod undetected_pause;

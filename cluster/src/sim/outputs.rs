@@ -60,7 +60,9 @@ impl World {
                     .as_ref()
                     .and_then(|p| p.raft_core.applied_state().group(group))
                     .map(|g| g.assigned_index);
-                if assigned.is_none_or(|index| machine.installed_log_index < index) {
+                // With interleaved threads, the Raft thread can retire the store before this check.
+                let has_store = machine.process.as_ref().is_some_and(|p| !p.raft_core.is_store_empty());
+                if has_store && assigned.is_none_or(|index| machine.installed_log_index < index) {
                     return Err(format!(
                         "node {node} announces group {} before its tables are installed",
                         group.0
@@ -90,12 +92,7 @@ impl World {
                 Ok(())
             }
             lease::Output::WakeRaftThread => {
-                let machine = self.machine(node);
-                let now = machine.now(t);
-                if let Some(p) = &mut machine.process {
-                    p.raft_core.handle_timeout(now);
-                    self.raft_timer_run_count += 1;
-                }
+                self.run_raft_timers(node);
                 Ok(())
             }
         }
@@ -140,12 +137,19 @@ impl World {
                     return Ok(());
                 }
                 // There is one store thread, so a write starts when the previous one completes.
-                let at = p.pending_writes.back().map_or(t, |(_, done)| *done).max(t) + duration;
+                let at = p
+                    .pending_writes
+                    .back()
+                    .map_or(t, |(_, done)| *done)
+                    .max(t)
+                    .max(machine.disk_stalled_until)
+                    + duration;
                 p.pending_writes.push_back((write, at));
                 self.schedule_event(at, Event::WriteCompleted { node, generation, write_seq: number });
                 Ok(())
             }
             Output::RequestDone { ticket, result } => {
+                self.record_result(node, ticket, result.as_ref().ok());
                 let generation = self.machine(node).process_generation;
                 if let Some(who) =
                     self.simulated_admin_clients.pending_requests.remove(&(node, generation, ticket))
@@ -166,9 +170,15 @@ impl World {
                 self.set_service_network_probing(node, on);
                 Ok(())
             }
-            Output::DiscardedConfigChanges(orphaned) => {
-                let who = orphaned.changes.iter().map(|r| r.who.clone()).collect();
-                self.save_orphaned_changes(node, who);
+            Output::SaveLastGoodState(copy) => {
+                let fsync = self.network_and_disk_conditions.fsync_duration;
+                let machine = self.machine(node);
+                let (generation, at) =
+                    (machine.process_generation, machine.disk_stalled_until.max(t) + 2 * fsync);
+                if let Some(p) = &mut machine.process {
+                    p.pending_last_good_state = Some(copy);
+                }
+                self.schedule_event(at, Event::LastGoodStateSaved { node, generation });
                 Ok(())
             }
             Output::StateChanged => {
@@ -179,8 +189,14 @@ impl World {
                 let (cluster, state) = (p.raft_core.cluster_id(), p.raft_core.applied_state().clone());
                 let index = state.index;
                 let before = std::mem::replace(&mut p.applied_log_index, index);
+                if machine.is_standalone_mode && state.solo.is_none() {
+                    machine.left_standalone_mode_at = Some(t);
+                }
                 machine.is_standalone_mode = state.solo.is_some();
-                if index > p.newest_forwarding_tables_log_index && machine.identity.role == Role::Balancer {
+                if index != 0
+                    && index != p.newest_forwarding_tables_log_index
+                    && machine.identity.role == Role::Balancer
+                {
                     p.newest_forwarding_tables_log_index = index;
                     self.schedule_event(
                         t + duration,
@@ -220,6 +236,7 @@ impl World {
         self.send_on_service_network(from, to, &arrival);
         if !self.machines.contains_key(&to)
             || self.cut_links.contains(&(from, to))
+            || [from, to].iter().any(|node| self.nodes_without_udp.contains(node))
             || self.random.chance_ppm(w.loss_ppm)
         {
             return;
@@ -232,7 +249,8 @@ impl World {
     }
 
     fn send_on_stream(&mut self, from: u64, to: u64, message: Message) {
-        let reachable = self.machines.get(&to).is_some_and(|m| m.process.is_some());
+        let reachable = self.machines.get(&to).is_some_and(|m| m.process.is_some())
+            && [from, to].iter().all(|node| !self.nodes_without_tcp.contains(node));
         let at = self.now + self.random_network_delay();
         if !reachable || self.cut_links.contains(&(from, to)) || self.cut_links.contains(&(to, from)) {
             self.schedule_event(

@@ -41,6 +41,8 @@ impl World {
         self.cut_links.clear();
         self.service_network.cut_links.clear();
         self.service_network.nodes_without_gateway.clear();
+        self.nodes_without_tcp.clear();
+        self.nodes_without_udp.clear();
     }
 
     /// Forces a node into standalone mode, as an operator would.
@@ -56,37 +58,52 @@ impl World {
         self.process_node_outputs(node)
     }
 
-    /// Checks the lease invariant, allowing two owners in a partitioned pair.
+    /// Checks the lease invariant. Two owners are allowed only while they cannot hear each other, and
+    /// only in a pair that prefers availability or after a node was forced or reverted.
     pub(super) fn check_leases(&mut self) -> Result<(), String> {
-        let split = self.service_network.carries_backup_heartbeats && self.is_split_brain_allowed();
+        let split = self.may_have_two_quorums() && self.is_split_brain_allowed();
         let t = self.now;
-        let World { invariant_checker: checker, machines, .. } = self;
-        checker.check_leases(machines, t, split)
+        let World { invariant_checker: checker, machines, has_broken_quorum, .. } = self;
+        let lease = crate::timing::Timing::default().longest_safe_lease().as_nanos() as SimTime;
+        let was_alone = |m: &Machine| m.left_standalone_mode_at.is_some_and(|at| t < at + lease);
+        checker.check_leases(machines, t, |m| {
+            split && (m.is_standalone_mode || was_alone(m) || *has_broken_quorum)
+        })
     }
 
-    /// Tracks the time at which the two nodes last became mutually reachable. Called after every
-    /// simulation event.
+    fn may_have_two_quorums(&self) -> bool {
+        self.has_broken_quorum
+            || self.service_network.carries_backup_heartbeats
+                && self.machines.values().all(|m| m.pair_policy == TwoNodePartitionPolicy::Availability)
+    }
+
+    /// Tracks since when the two balancers have heard each other. Called after every simulation event.
     pub(super) fn track_pair_connectivity(&mut self) {
-        if !self.service_network.carries_backup_heartbeats {
+        if !self.may_have_two_quorums() {
             return;
         }
         let t = self.now;
-        let up = self.machines.values().all(|m| m.process.is_some() && m.paused_until <= t);
-        let both_ways = |cut: &BTreeSet<(u64, u64)>| !cut.contains(&(1, 2)) && !cut.contains(&(2, 1));
-        if !up || !both_ways(&self.cut_links) && !both_ways(&self.service_network.cut_links) {
-            self.service_network.pair_connected_since = None;
-        } else {
-            self.service_network.pair_connected_since.get_or_insert(t);
-        }
+        let up =
+            [1, 2].iter().all(|n| self.machines[n].process.is_some() && self.machines[n].paused_until <= t);
+        let has_udp = !self.nodes_without_udp.contains(&1) && !self.nodes_without_udp.contains(&2);
+        let network = &mut self.service_network;
+        let reaches = |link: &(u64, u64)| {
+            has_udp && !self.cut_links.contains(link)
+                || network.carries_backup_heartbeats && !network.cut_links.contains(link)
+        };
+        let directions = if up { [(1, 2), (2, 1)].into_iter().filter(reaches).count() } else { 0 };
+        network.pair_connected_since = (directions == 2).then(|| network.pair_connected_since.unwrap_or(t));
+        network.heard_one_way_since = (directions > 0).then(|| network.heard_one_way_since.unwrap_or(t));
     }
 
     fn is_split_brain_allowed(&mut self) -> bool {
-        if self.machines.values().any(|m| m.pair_policy != TwoNodePartitionPolicy::Availability) {
-            return false;
-        }
         self.track_pair_connectivity();
         let t = self.now;
-        let Some(since) = self.service_network.pair_connected_since else { return true };
+        let is_healthy = self.network_and_disk_conditions == NetworkAndDiskConditions::HEALTHY;
+        // With only one direction, a few lost heartbeats in a row look like a complete partition.
+        let one_way =
+            self.service_network.heard_one_way_since.filter(|_| is_healthy && !self.has_broken_quorum);
+        let Some(since) = self.service_network.pair_connected_since.or(one_way) else { return true };
         let met = t - since;
         let groups: BTreeSet<GroupId> =
             self.machines.values().flat_map(|m| m.data_path_leases.keys().copied()).collect();
@@ -95,11 +112,7 @@ impl World {
         if groups.iter().any(twice) {
             self.service_network.longest_split_brain = self.service_network.longest_split_brain.max(met);
         }
-        met <= if self.network_and_disk_conditions == NetworkAndDiskConditions::HEALTHY {
-            MAX_SPLIT_BRAIN_TIME
-        } else {
-            MAX_SPLIT_BRAIN_TIME_WITH_LOSS
-        }
+        met <= if is_healthy { MAX_SPLIT_BRAIN_TIME } else { MAX_SPLIT_BRAIN_TIME_WITH_LOSS }
     }
 
     /// Sends a copy of a datagram over the service network, because a pair uses both networks.
@@ -188,51 +201,21 @@ impl World {
         self.process_node_outputs(node)
     }
 
-    pub(super) fn save_orphaned_changes(&mut self, node: u64, who: Vec<String>) {
-        let duration = self.random.between(MS, 10 * MS);
-        let generation = self.machine(node).process_generation;
-        self.log(node, || format!("saves the orphaned changes of {who:?}"));
-        self.schedule_event(
-            self.now + duration,
-            Event::OrphanedChangesSaved { node, generation, authors: who },
-        );
-    }
-
-    pub(super) fn handle_discarded_config_save_result(
-        &mut self,
-        node: u64,
-        generation: u64,
-        who: Vec<String>,
-    ) -> Result<(), String> {
-        let t = self.now;
-        let machine = self.machine(node);
-        if machine.process_generation != generation || machine.process.is_none() {
-            return Ok(());
-        }
-        if machine.paused_until > t {
-            let until = machine.paused_until;
-            self.schedule_event(until + 1, Event::OrphanedChangesSaved { node, generation, authors: who });
-            return Ok(());
-        }
-        let now = machine.now(t);
-        let Some(p) = &mut machine.process else { return Ok(()) };
-        p.raft_core.handle_discarded_config_save_result(true, now);
-        self.invariant_checker.record_discarded_config_changes(who.into_iter());
-        self.process_node_outputs(node)
-    }
-
     /// Returns whether a node is in standalone mode.
     pub fn is_standalone(&self, node: u64) -> bool {
         self.node_process(node).is_some_and(|p| p.raft_core.applied_state().solo.is_some())
     }
 }
 
-/// Returns whether both nodes are voters of one cluster and neither is in standalone mode.
+/// Returns whether both nodes are voters of one cluster, neither is in standalone mode, and their
+/// states are merged.
 pub fn is_pair_healthy(w: &World) -> bool {
     let Some(leader) = w.leader().and_then(|l| w.node_process(l)) else { return false };
     let state = leader.raft_core.applied_state();
     let votes = |id: u64| state.members.iter().any(|m| m.node.id == NodeId(id) && m.voter);
-    state.solo.is_none() && leader.raft_core.voters().count() == 2 && votes(1) && votes(2)
+    let is_merged =
+        [1, 2].iter().filter_map(|id| w.node_process(*id)).all(|p| !p.raft_core.has_state_to_offer());
+    state.solo.is_none() && leader.raft_core.voters().count() == 2 && votes(1) && votes(2) && is_merged
 }
 
 /// Returns whether the pair can survive the loss of one disk. Both nodes must be running, and both
@@ -269,7 +252,8 @@ mod tests {
     ///   that peer still had the lease that it had granted itself as the only voter.
     /// - 3173 (bug in the simulator): a loss hook was expected before the state of standalone mode
     ///   was on disk.
-    const REGRESSION_SEEDS: &[u64] = &[7738, 26, 10_643_420, 1829, 3173];
+    /// - 178: a node that had not applied its promotion gave a change another revision number.
+    const REGRESSION_SEEDS: &[u64] = &[7738, 26, 10_643_420, 1829, 3173, 178];
 
     #[test]
     fn regression_seeds_pass() {
@@ -661,7 +645,7 @@ mod tests {
     /// acknowledged change that was not yet applied. The node then rejoined its peer without saving
     /// that change, and the change was lost.
     #[test]
-    fn standalone_changes_are_saved_as_orphaned_after_restart() {
+    fn standalone_changes_are_kept_after_restart() {
         for seed in 0..20 {
             let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
             w.split_pair();

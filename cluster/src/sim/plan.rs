@@ -7,6 +7,7 @@ use komainu_proto::domain::Role;
 
 use super::conditions::NetworkAndDiskConditions;
 use super::event::MAX_BACKLOG_DATAGRAMS;
+use super::history::{FIRST_HISTORY_SEED, HistoryAction};
 use super::random::Random;
 use super::time::{MS, SimTime};
 use crate::pair::TwoNodePartitionPolicy;
@@ -208,6 +209,8 @@ pub enum Action {
         /// The affected node.
         node: u64,
     },
+    /// An action of the plans in which histories can diverge.
+    History(HistoryAction),
     /// A client requests a configuration change.
     Change {
         /// The node that receives the request. If `leader` is set and the cluster has a leader, the
@@ -257,6 +260,9 @@ pub struct FaultPlan {
 impl FaultPlan {
     /// Generates the fault plan for a seed.
     pub fn generate(seed: u64) -> FaultPlan {
+        if seed >= FIRST_HISTORY_SEED {
+            return FaultPlan::generate_for_history(seed);
+        }
         if seed >= FIRST_TWO_NODE_SEED {
             return FaultPlan::generate_for_pair(seed).with_timing_changes().with_quiet_periods();
         }

@@ -15,6 +15,8 @@ pub struct ServiceNetwork {
     pub nodes_without_gateway: BTreeSet<u64>,
     /// The time at which the two nodes last became mutually reachable.
     pub(super) pair_connected_since: Option<SimTime>,
+    /// The time since which at least one of the two nodes has been able to hear the other.
+    pub(super) heard_one_way_since: Option<SimTime>,
     /// The longest time for which both nodes answered ARP/ND for the same address. Time during a
     /// partition does not count.
     pub longest_split_brain: SimTime,

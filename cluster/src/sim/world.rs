@@ -11,6 +11,7 @@ use super::check::InvariantChecker;
 use super::conditions::NetworkAndDiskConditions;
 use super::event::{Event, IncomingMessage, MAX_BACKLOG_DATAGRAMS};
 use super::flow_sync::SimulatedClientFlows;
+use super::history::Ledger;
 use super::machine::{Machine, Process};
 use super::random::Random;
 use super::service_network::ServiceNetwork;
@@ -36,6 +37,16 @@ pub struct World {
     pub network_and_disk_conditions: NetworkAndDiskConditions,
     /// The cut links, as (source, destination) pairs.
     pub cut_links: BTreeSet<(u64, u64)>,
+    /// The nodes that can open no TCP connection on the cluster network.
+    pub nodes_without_tcp: BTreeSet<u64>,
+    /// The nodes that exchange no datagrams on the cluster network.
+    pub nodes_without_udp: BTreeSet<u64>,
+    /// Whether heartbeats are also handled between two locks of the Raft thread.
+    pub interleaves_threads: bool,
+    /// Whether a node was forced or reverted, so that two quorums can exist in a partition.
+    pub has_broken_quorum: bool,
+    /// The changes of administrators in a run in which histories can diverge.
+    pub ledger: Ledger,
     /// The service network, which is only simulated for two-node clusters.
     pub service_network: ServiceNetwork,
     /// The nodes that an operator has removed from the cluster.
@@ -98,6 +109,11 @@ impl World {
             machines,
             network_and_disk_conditions: NetworkAndDiskConditions::HEALTHY,
             cut_links: BTreeSet::new(),
+            nodes_without_tcp: BTreeSet::new(),
+            nodes_without_udp: BTreeSet::new(),
+            interleaves_threads: false,
+            has_broken_quorum: false,
+            ledger: Ledger::default(),
             service_network: ServiceNetwork::default(),
             removed_nodes: BTreeSet::new(),
             message_types_to_drop: Vec::new(),
@@ -314,6 +330,10 @@ impl World {
 
     pub(super) fn handle_event(&mut self, event: Event) -> Result<(), String> {
         let t = self.now;
+        if let Some(until) = self.end_of_raft_stall(&event) {
+            self.schedule_event(until, event);
+            return Ok(());
+        }
         match event {
             Event::MessageArrived { to, message: incoming } => {
                 let machine = self.machine(to);
@@ -357,8 +377,14 @@ impl World {
                         if machine.process_generation == generation
                             && !machine.forwarding_table_installer_hangs =>
                     {
-                        machine.installed_log_index = machine.installed_log_index.max(index);
-                        p.lease_core.lock().set_installed_tables_log_index(index, now.monotonic);
+                        // The index decreases only if another log has replaced the node's own.
+                        let newest = p.newest_forwarding_tables_log_index;
+                        let installed =
+                            [machine.installed_log_index, index].into_iter().filter(|i| *i <= newest).max();
+                        machine.installed_log_index = installed.unwrap_or(machine.installed_log_index);
+                        p.lease_core
+                            .lock()
+                            .set_installed_tables_log_index(machine.installed_log_index, now.monotonic);
                         self.process_node_outputs(node)
                     }
                     _ => Ok(()),
@@ -378,9 +404,19 @@ impl World {
             }
             Event::ClientAction => self.run_client_action(),
             Event::NetworkProbeStep { node, generation } => self.step_service_network_probe(node, generation),
-            Event::OrphanedChangesSaved { node, generation, authors: who } => {
-                self.handle_discarded_config_save_result(node, generation, who)
+            Event::LastGoodStateSaved { node, generation } => {
+                let machine = self.machine(node);
+                let process = machine.process.as_mut().filter(|_| machine.process_generation == generation);
+                if let Some(copy) = process.and_then(|p| p.pending_last_good_state.take()) {
+                    machine.disk.save_last_good_state(copy);
+                }
+                Ok(())
             }
+            Event::RunRaftThread { node } => {
+                self.run_raft_timers(node);
+                self.run_heartbeat_thread(node)
+            }
+            Event::RunHeartbeatThread { node } => self.run_heartbeat_thread(node),
             Event::MonitorHandlesDaemonExit { node, dead_process: dead, step: turn } => {
                 self.step_monitor_process(node, dead, turn);
                 Ok(())
@@ -426,8 +462,7 @@ impl World {
             p.raft_core.next_deadline_with_leases_locked(&lease_core) <= now.monotonic
         };
         if due {
-            p.raft_core.handle_timeout(now);
-            self.raft_timer_run_count += 1;
+            self.run_raft_timers(node);
         }
     }
 
@@ -447,8 +482,7 @@ impl World {
         match incoming {
             IncomingMessage::Heartbeat(..) => {}
             IncomingMessage::DecodedHeartbeat(source, beat, _) => {
-                let beat = Arc::unwrap_or_clone(beat);
-                let _ = p.lease_core.lock().handle_heartbeat(source, beat, now.monotonic);
+                self.deliver_heartbeat(to, source, Arc::unwrap_or_clone(beat))
             }
             IncomingMessage::DeathNotice(data) => {
                 let notice = lease::DeathNotice::decode(&data).expect("the death notice decodes");
@@ -500,7 +534,10 @@ impl World {
         self.log_role_change(node);
         let (t, machine) = (self.now, self.machine(node));
         let Some(p) = &machine.process else { return Ok(()) };
-        let mut deadline = p.raft_core.next_deadline().min(p.lease_core.lock().next_deadline());
+        let mut deadline = p.lease_core.lock().next_deadline();
+        if machine.raft_stalled_until <= t {
+            deadline = deadline.min(p.raft_core.next_deadline());
+        }
         if let Some(flow_sync) = &p.flow_sync {
             deadline = deadline.min(flow_sync.next_deadline());
         }

@@ -50,6 +50,9 @@ impl State {
             if !matches!(command.change, Change::Health { .. }) || next.solo.is_some() {
                 next.update_listeners(command);
             }
+            if outcome.changed {
+                next.record_in_lineage(command);
+            }
             next.update_standalone_state(command, outcome.changed);
             *self = next;
         }
@@ -249,6 +252,9 @@ impl State {
             Change::AlertRemove { receiver } => self.remove_alert_receiver(command, receiver),
             Change::AlertReported { reported } => Ok(self.record_reported_alerts(reported)),
             Change::AlertTrouble { receiver, trouble } => Ok(self.record_delivery_error(receiver, trouble)),
+            Change::Merge { node, offered, lineage } => Ok(self.merge(command, *node, offered, lineage)),
+            Change::ConflictRestore { id } => self.restore_conflict(command, *id),
+            Change::ConflictDiscard { id } => self.discard_conflict(command, *id),
             Change::SetAside { node, file } => {
                 let name = self.node_name(Some(*node));
                 let data = EventData::ChangesSetAside { file: file.clone() };
@@ -349,7 +355,7 @@ impl State {
         }
     }
 
-    fn ensure_no_unconfirmed_change(&self) -> Result<(), Rejection> {
+    pub(super) fn ensure_no_unconfirmed_change(&self) -> Result<(), Rejection> {
         match &self.pending {
             Some(pending) => Err(Rejection::AwaitingConfirm { revision: pending.revision }),
             None => Ok(()),

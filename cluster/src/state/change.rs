@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use komainu_proto::diagnostics::FieldWarning;
 use komainu_proto::domain::{
@@ -15,11 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use super::certificate::Certificate;
 use super::formats::{self, DecodeError};
+use super::lineage::Lineage;
 use super::member::Member;
 use super::order::{AcmeAccount, CertificateOrder};
 use super::pool::PoolRecord;
 use super::receiver::{Receiver, ReportedAlerts};
 use super::relaxed_rules;
+use super::saved::SavedState;
 use super::user::PasswordHash;
 use crate::node_identity::NodeIdentity;
 
@@ -123,6 +126,11 @@ impl Command {
 
 /// The value of [`Command::who`] in commands that the Raft leader issues on its own.
 pub const AUTOMATIC_CHANGE_AUTHOR: &str = "cluster";
+
+/// Returns whether `who` is the cluster itself, with or without a reason.
+pub(super) fn is_automatic_author(who: &str) -> bool {
+    who.strip_prefix(AUTOMATIC_CHANGE_AUTHOR).is_some_and(|rest| rest.is_empty() || rest.starts_with(": "))
+}
 
 /// A change of the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -385,6 +393,27 @@ pub enum Change {
         file: String,
     },
 
+    // --- States that diverged from the cluster's ---
+    /// Adopts the state that a node had before it rejoined, or keeps that state as a conflict.
+    Merge {
+        /// The node that offers its former state.
+        node: NodeId,
+        /// The offered state.
+        offered: Box<SavedState>,
+        /// The lineage of the leader's state, with which every node compares the offered state.
+        lineage: Arc<Lineage>,
+    },
+    /// Exchanges the active state and the state that lost a conflict.
+    ConflictRestore {
+        /// The [ID](super::Conflict::id) of the conflict.
+        id: u64,
+    },
+    /// Deletes the state that lost a conflict.
+    ConflictDiscard {
+        /// The [ID](super::Conflict::id) of the conflict.
+        id: u64,
+    },
+
     // --- Operator requests for users and admin certificates ---
     /// Adds a console user.
     UserAdd {
@@ -485,6 +514,11 @@ pub enum Change {
 }
 
 impl Change {
+    /// Returns whether this change merges a state or resolves a conflict.
+    pub(crate) fn concerns_merge(&self) -> bool {
+        matches!(self, Change::Merge { .. } | Change::ConflictRestore { .. } | Change::ConflictDiscard { .. })
+    }
+
     /// Checks this change against the replication format version `format`. Returns the path of the
     /// first unsupported setting, or `None` if all settings are supported. Version 0 is treated as
     /// the first version.

@@ -53,13 +53,10 @@ impl State {
             return Ok(CommandOutcome { warnings, ..self.build_command_outcome(false) });
         }
         let before = self.document();
-        let group_ids = self.put_groups(document);
-        self.put_services(command, document, &group_ids);
-        self.revalidate_dns_backends(command);
-        self.apply_admin_states(command, document);
+        self.put_config(command, document);
         let after = self.document();
         if after != before {
-            self.revision += 1;
+            self.revision = self.next_revision_after(self.revision);
             self.record_revision(command, after, how);
         }
         let data = EventData::ConfigurationChanged {
@@ -73,6 +70,20 @@ impl State {
             warnings,
             ..self.build_command_outcome(true)
         })
+    }
+
+    /// Activates a valid configuration, without recording a revision.
+    pub(super) fn put_config(&mut self, command: &Command, document: &Document) {
+        let group_ids = self.put_groups(document);
+        self.put_services(command, document, &group_ids);
+        self.revalidate_dns_backends(command);
+        self.apply_admin_states(command, document);
+    }
+
+    /// Records the active configuration as a new revision, whose number is higher than `highest`.
+    pub(super) fn add_revision_after(&mut self, highest: u64, command: &Command, how: &str) {
+        self.revision = self.next_revision_after(highest);
+        self.record_revision(command, self.document(), how);
     }
 
     fn put_groups(&mut self, document: &Document) -> BTreeMap<String, GroupId> {
@@ -443,7 +454,7 @@ impl DiffBuilder {
 }
 
 /// Escapes control characters, so that a value cannot span or forge lines of a diff.
-fn escape_control_chars(text: &str) -> String {
+pub(super) fn escape_control_chars(text: &str) -> String {
     let shown =
         text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() });
     shown.collect()

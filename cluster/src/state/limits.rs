@@ -43,3 +43,9 @@ pub const MAX_REASON_LEN: usize = 200;
 /// The maximum number of members, including non-voters. This is far above any practical cluster
 /// size, and bounds the size of a heartbeat.
 pub const MAX_MEMBERS: usize = 16;
+/// The number of administrators' changes whose IDs the state keeps. The state of a node that has
+/// missed more changes than this is kept as a conflict, although it is merely old.
+pub const MAX_LINEAGE_CHANGES: usize = 4096;
+/// The maximum number of conflicting states that the cluster keeps. A further state waits on the
+/// disk of its node until an administrator has reviewed one of them.
+pub const MAX_CONFLICTS: usize = 8;

@@ -208,7 +208,7 @@ mod tests {
     fn test_member(id: u64) -> Member {
         let address = SocketAddr::from(([198, 51, 100, id as u8], 7800));
         let node = NodeIdentity { id: NodeId(id), name: format!("lb{id}"), role: Role::Balancer, address };
-        Member { raft_id: id, node, voter: true }
+        Member { raft_id: id, node, voter: true, format: 0 }
     }
 
     fn http_service(name: &str, host: &str) -> Service {

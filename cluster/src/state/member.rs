@@ -16,6 +16,14 @@ pub struct Member {
     pub node: NodeIdentity,
     /// Whether the member is a Raft voter. A non-voter is still catching up with the log.
     pub voter: bool,
+    /// The newest replication format that the member could read when the leader last heard from it,
+    /// or 0 if that is unknown.
+    #[serde(default, skip_serializing_if = "is_unknown_format")]
+    pub format: u8,
+}
+
+fn is_unknown_format(format: &u8) -> bool {
+    *format == 0
 }
 
 /// An operator's request to let a node join the cluster.

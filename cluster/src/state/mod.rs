@@ -43,13 +43,16 @@ mod backend_positions;
 mod certificate;
 mod certificates;
 mod change;
+mod differences;
 mod document;
 mod events;
 mod failed_backends;
 pub mod formats;
 mod limits;
+mod lineage;
 mod listeners;
 mod member;
+mod merge;
 mod model;
 mod order;
 mod orders;
@@ -59,6 +62,7 @@ mod receiver;
 mod relaxed_rules;
 mod renamed_groups;
 mod revocations;
+mod saved;
 mod size_checks;
 mod slow_start;
 mod snapshot;
@@ -81,11 +85,12 @@ pub use change::{
 pub use events::{Event, EventKind};
 pub use formats::DecodeError;
 pub use limits::{
-    MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_EVENTS, MAX_GROUP_ADDRESSES, MAX_GROUPS,
+    MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_CONFLICTS, MAX_EVENTS, MAX_GROUP_ADDRESSES, MAX_GROUPS,
     MAX_HEALTH_UPDATES_PER_COMMAND, MAX_HISTORY_REVISIONS, MAX_HISTORY_SERVICES_AND_BACKENDS,
     MAX_LOCAL_PORTS_PER_GROUP, MAX_MEMBERS, MAX_PROPOSAL_RESULTS, MAX_REASON_LEN, MAX_SERVICES,
     MAX_TRACKED_CHECKS,
 };
+pub use lineage::{ChangeId, Lineage};
 pub use member::{Member, PendingJoin, PendingRemoval};
 pub use model::{
     BackendState, Drain, GroupState, PendingConfirm, ReservedAddress, Revision, RevokedCertificate,
@@ -100,6 +105,8 @@ pub use pool::{
 };
 pub use receiver::{ActiveAlert, Alerts, MAX_ALERT_RECEIVERS, Receiver, ReportedAlerts};
 pub use revocations::MAX_REVOKED_CERTIFICATES;
+pub use saved::{Conflict, SavedState};
+pub(crate) use standalone::StandaloneCause;
 pub use timers::{TimerPollResult, Timers};
 pub use user::{MAX_USERS, PasswordHash, User, is_user_name};
 pub use validate::{ValidationContext, validate};

@@ -17,10 +17,12 @@ use super::certificate::Certificate;
 use super::change::{Command, CommandOutcome, ProposalId, Rejection};
 use super::events::{Event, EventKind};
 use super::limits::MAX_EVENTS;
+use super::lineage::Lineage;
 use super::member::{Member, PendingJoin, PendingRemoval};
 use super::order::{AcmeAccount, CertificateOrder};
 use super::pool::DiscoveredBackend;
 use super::receiver::Alerts;
+use super::saved::Conflict;
 use super::user::User;
 
 /// The state that all nodes agree on. Cloning it is cheap, because its large parts are shared.
@@ -28,8 +30,8 @@ use super::user::User;
 pub struct State {
     /// The log index of the last applied command.
     pub index: u64,
-    /// The configuration revision. It starts at 0 and increases by one with every configuration
-    /// change.
+    /// The configuration revision. It starts at 0 and increases with every configuration change.
+    /// Standalone mode and merges skip numbers.
     pub revision: u64,
     /// The VIP groups, in configuration order.
     pub groups: Vec<Arc<GroupState>>,
@@ -96,6 +98,12 @@ pub struct State {
     /// The alert receivers, or `None` if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Arc<Alerts>>,
+    /// The states that lost a conflict, oldest first. There are at most [`super::MAX_CONFLICTS`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conflicts: Vec<Arc<Conflict>>,
+    /// The administrators' changes that this state includes.
+    #[serde(default, skip_serializing_if = "Lineage::is_empty")]
+    pub lineage: Arc<Lineage>,
     /// The most recently allocated IDs of groups, services and backends.
     pub(super) ids: IdCounters,
     /// The results of the most recent [`super::MAX_PROPOSAL_RESULTS`] proposals, oldest first.
@@ -137,6 +145,11 @@ pub struct StandalonePeriod {
     /// Whether an operator has made any change while the node was in standalone mode.
     #[serde(default, rename = "touched")]
     pub has_operator_changes: bool,
+    /// Whether new revisions have the parity of `term`. The two nodes of a partitioned pair then
+    /// never use the same number. This ends when a node of an earlier release joins, because that
+    /// release always adds one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_revisions: bool,
 }
 
 /// A VIP group with its ownership.
@@ -435,6 +448,11 @@ impl State {
     /// Returns a revision if it is still in the history.
     pub fn revision(&self, revision: u64) -> Option<&Arc<Revision>> {
         self.history.iter().find(|r| r.revision == revision)
+    }
+
+    /// Returns the revision that was active before `revision`, if it is still in the history.
+    pub fn revision_before(&self, revision: u64) -> Option<&Arc<Revision>> {
+        self.history.iter().rfind(|r| r.revision < revision)
     }
 
     /// Returns the result of an earlier proposal, if that result is still stored.

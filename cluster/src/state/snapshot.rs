@@ -30,11 +30,15 @@ impl State {
     /// Fails if the data has a newer format or is damaged.
     pub fn decode(data: &[u8]) -> Result<State, DecodeError> {
         let json = formats::strip_format_version_byte(data)?;
-        let state: State = serde_json::from_slice(json).map_err(|e| DecodeError::Damaged(e.to_string()))?;
+        let mut state: State =
+            serde_json::from_slice(json).map_err(|e| DecodeError::Damaged(e.to_string()))?;
         if state.ids < state.highest_ids() {
             return Err(DecodeError::Damaged(
                 "a group, service or backend has an ID that was never allocated".to_owned(),
             ));
+        }
+        if state.lineage.is_empty() {
+            state.derive_lineage_from_events();
         }
         Ok(state)
     }

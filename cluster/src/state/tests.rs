@@ -6,6 +6,7 @@ mod backup_and_slow_start;
 mod busy;
 mod document;
 mod lifecycle;
+mod merge;
 mod orders;
 mod pools;
 mod properties;
@@ -145,7 +146,7 @@ fn ip(text: &str) -> IpAddr {
 fn test_cluster_member(id: u64, role: Role) -> Member {
     let address = format!("192.0.2.{id}:7800").parse().expect("an address");
     let node = NodeIdentity { id: NodeId(id), name: format!("lb{id}"), role, address };
-    Member { raft_id: id | 0x70000, node, voter: true }
+    Member { raft_id: id | 0x70000, node, voter: true, format: 0 }
 }
 
 fn test_vip_group(name: &str, last: u8) -> Group {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::raft::{RestoredStore, StoreWrite};
+use crate::raft::{RestoredStore, StateCopies, StoreWrite};
 use crate::state::formats;
 
 /// Durable storage for the Raft state. Every call may block on the disk.
@@ -12,6 +12,11 @@ pub trait Store: Send {
     /// # Errors
     /// Fails if the store cannot be read or is inconsistent.
     fn load(&mut self) -> Result<Option<RestoredStore>, StoreError>;
+
+    /// Returns the copies of the state that are kept beside the store.
+    fn load_state_copies(&mut self) -> StateCopies {
+        StateCopies::default()
+    }
 
     /// Performs one write atomically. With `sync`, this write and all earlier ones are on disk when
     /// the call returns, and survive a power failure.

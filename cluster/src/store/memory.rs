@@ -1,7 +1,7 @@
 //! An in-memory store for tests and simulations.
 
 use super::interface::{Store, StoreError};
-use crate::raft::{RestoredStore, StoreWrite};
+use crate::raft::{RestoredStore, StateCopies, StateCopy, StoreWrite};
 
 /// An in-memory store that can discard unsynced writes to simulate a power failure.
 #[derive(Clone, Debug, Default)]
@@ -13,6 +13,7 @@ pub struct MemoryStore {
     /// If set, the next write fails with this reason.
     next_write_error: Option<String>,
     write_error: Option<String>,
+    state_copies: StateCopies,
 }
 
 /// The logical contents of a store.
@@ -23,6 +24,7 @@ pub(super) struct StoreContents {
     snapshot: raft::eraftpb::Snapshot,
     entries: Vec<raft::eraftpb::Entry>,
     write_count: u64,
+    retired_raft_id: Option<crate::raft::RaftId>,
 }
 
 impl MemoryStore {
@@ -48,6 +50,17 @@ impl MemoryStore {
         *self = MemoryStore::default();
     }
 
+    /// Simulates a store that is damaged and moved aside. The copies beside it remain.
+    pub fn simulate_damage(&mut self) {
+        let state_copies = StateCopies { has_damaged_store: true, ..self.state_copies.clone() };
+        *self = MemoryStore { state_copies, ..MemoryStore::default() };
+    }
+
+    /// Replaces the last good state.
+    pub fn save_last_good_state(&mut self, copy: StateCopy) {
+        self.state_copies.last_good = Some(copy);
+    }
+
     /// Makes the next write fail.
     pub fn fail_next_write(&mut self, reason: &str) {
         self.next_write_error = Some(reason.to_owned());
@@ -59,12 +72,19 @@ impl Store for MemoryStore {
         Ok(self.current_contents.to_restored_store())
     }
 
+    fn load_state_copies(&mut self) -> StateCopies {
+        self.state_copies.clone()
+    }
+
     fn write(&mut self, write: &StoreWrite) -> Result<(), StoreError> {
         if let Some(reason) = self.next_write_error.take() {
             self.write_error = Some(reason);
         }
         if let Some(reason) = &self.write_error {
             return Err(StoreError::EarlierWriteFailed(reason.clone()));
+        }
+        if let Some(unmerged) = &write.unmerged_states {
+            self.state_copies.unmerged.clone_from(unmerged);
         }
         self.current_contents.apply(write);
         // The on-disk store also syncs every write that contains a snapshot.
@@ -84,6 +104,7 @@ impl StoreContents {
         if let Some(raft_id) = write.raft_id {
             self.raft_id = Some(raft_id);
         }
+        self.retired_raft_id = write.retired_raft_id.or(self.retired_raft_id);
         if let Some(hard_state) = &write.hard_state {
             self.hard_state = hard_state.clone();
         }
@@ -107,6 +128,7 @@ impl StoreContents {
             snapshot: self.snapshot.clone(),
             entries: self.entries.clone(),
             store_write_count: self.write_count,
+            is_retired: self.retired_raft_id == self.raft_id,
         })
     }
 }

@@ -2,8 +2,10 @@
 //!
 //! [`SledStore`] stores them on disk. [`MemoryStore`] is for tests and simulations, and can lose
 //! unsynced writes. If a store cannot be opened or fails its integrity check, [`open`] moves it
-//! aside and never deletes it. The node then starts empty and rejoins as a new Raft member.
+//! aside and never deletes it. The node then starts empty and rejoins as a new Raft member. Whole
+//! copies of the state are kept beside the store, for the case that no node has a usable store.
 
+mod copies;
 mod interface;
 mod memory;
 mod record;
@@ -13,6 +15,7 @@ mod sled;
 #[cfg(test)]
 mod tests;
 
+pub use self::copies::save_last_good_state;
 pub use self::interface::{Store, StoreError};
 pub use self::memory::MemoryStore;
 pub use self::release::reject_newer_format;

@@ -11,6 +11,8 @@
 //! data_dir/store.bad-<n>/       a corrupt store that was moved aside
 //! ```
 //!
+//! [`super::copies`] describes the copies of the state beside the store.
+//!
 //! # Durability
 //!
 //! On Linux, sled's `flush` calls `sync_file_range(2)`, which neither flushes the disk's cache nor
@@ -51,10 +53,14 @@ use nix::fcntl::{Flock, FlockArg};
 use prost_raft::Message;
 use raft::eraftpb::{Entry, Snapshot};
 
+use super::copies::{self, UnmergedFiles};
 use super::interface::{Store, StoreError};
-use super::record::{self, ENTRY_KEY_PREFIX, HARD_STATE_KEY, RAFT_ID_KEY, SNAPSHOT_KEY, WRITE_SEQUENCE_KEY};
+use super::record::{
+    self, ENTRY_KEY_PREFIX, HARD_STATE_KEY, RAFT_ID_KEY, RETIRED_RAFT_ID_KEY, SNAPSHOT_KEY,
+    WRITE_SEQUENCE_KEY,
+};
 use super::reserve::DiskReserve;
-use crate::raft::{RaftId, RestoredStore, StoreWrite};
+use crate::raft::{RaftId, RestoredStore, StateCopies, StateCopy, StoreWrite};
 
 /// Size of sled's page cache in bytes. Nothing is read after startup, so the cache only needs to
 /// hold current writes.
@@ -84,6 +90,9 @@ pub struct SledStore {
     snapshot_file_number: u64,
     fsynced_sled_blob_files: BTreeSet<std::ffi::OsString>,
     restored_state: Option<RestoredStore>,
+    unmerged_files: UnmergedFiles,
+    /// The unmerged states that were on disk when the store was opened.
+    restored_unmerged_states: Vec<StateCopy>,
     /// Sequence number of the latest write.
     last_write_seq: u64,
     last_write_seq_file: File,
@@ -221,8 +230,11 @@ impl VerifiedSledDatabase {
         }
         let disk_reserve = DiskReserve::open(data_dir);
         disk_reserve.refill();
+        let (unmerged_files, restored_unmerged_states) = UnmergedFiles::open(data_dir);
         SledStore {
             disk_reserve,
+            unmerged_files,
+            restored_unmerged_states,
             store_dir: dir,
             data_dir: data_dir.to_owned(),
             db,
@@ -342,6 +354,7 @@ impl VerifiedSledDatabase {
         };
         let (raft_id, hard_state, snapshot_reference) =
             (meta(RAFT_ID_KEY)?, meta(HARD_STATE_KEY)?, meta(SNAPSHOT_KEY)?);
+        let retired_raft_id = meta(RETIRED_RAFT_ID_KEY)?;
         self.last_write_seq = match meta(WRITE_SEQUENCE_KEY)? {
             Some(bytes) => u64::from_be_bytes(
                 bytes.try_into().map_err(|_| "the stored write counter has an invalid length")?,
@@ -362,6 +375,7 @@ impl VerifiedSledDatabase {
                 false => Err("the store has a Raft log but no Raft ID".to_owned()),
             };
         };
+        let is_retired = retired_raft_id.as_ref() == Some(&raft_id);
         let raft_id: [u8; 8] = raft_id.try_into().map_err(|_| "the stored Raft ID has an invalid length")?;
         let hard_state = record::decode_hard_state(&hard_state.unwrap_or_default())?;
         let mut snapshot = Snapshot::default();
@@ -399,6 +413,7 @@ impl VerifiedSledDatabase {
             snapshot,
             entries,
             store_write_count: self.last_write_seq,
+            is_retired,
         });
         Ok(())
     }
@@ -475,6 +490,15 @@ impl Store for SledStore {
         Ok(self.restored_state.take())
     }
 
+    fn load_state_copies(&mut self) -> StateCopies {
+        let (last_good, is_damaged) = copies::read_last_good_state(&self.data_dir);
+        StateCopies {
+            last_good,
+            unmerged: std::mem::take(&mut self.restored_unmerged_states),
+            has_damaged_store: is_damaged || !find_quarantined_stores(&self.data_dir).is_empty(),
+        }
+    }
+
     fn write(&mut self, write: &StoreWrite) -> Result<(), StoreError> {
         if let Some(reason) = &self.write_error {
             return Err(StoreError::EarlierWriteFailed(reason.clone()));
@@ -501,13 +525,21 @@ impl SledStore {
         let put = |batch: &mut sled::Batch, key: &[u8], payload: &[u8]| {
             batch.insert(key, record::with_checksum(key, payload))
         };
+        if let Some(unmerged) = &write.unmerged_states {
+            self.unmerged_files
+                .add(unmerged)
+                .map_err(|e| io_error(&data_dir, "saving an unmerged state", &e))?;
+        }
         if write.erase_store {
-            for key in [RAFT_ID_KEY, HARD_STATE_KEY, SNAPSHOT_KEY] {
+            for key in [RAFT_ID_KEY, RETIRED_RAFT_ID_KEY, HARD_STATE_KEY, SNAPSHOT_KEY] {
                 batch.remove(key);
             }
         }
         if let Some(raft_id) = write.raft_id {
             put(&mut batch, RAFT_ID_KEY, &raft_id.0.to_be_bytes());
+        }
+        if let Some(raft_id) = write.retired_raft_id {
+            put(&mut batch, RETIRED_RAFT_ID_KEY, &raft_id.0.to_be_bytes());
         }
         if let Some(hard_state) = &write.hard_state {
             put(&mut batch, HARD_STATE_KEY, &record::encode_hard_state(hard_state));
@@ -543,8 +575,11 @@ impl SledStore {
         self.last_write_seq += 1;
         put(&mut batch, WRITE_SEQUENCE_KEY, &self.last_write_seq.to_be_bytes());
         self.db.apply_batch(batch).map_err(|e| sled_error(&data_dir, "writing the log", &e))?;
-        if write.must_fsync || write.snapshot.is_some() {
+        if write.must_fsync || write.snapshot.is_some() || write.unmerged_states.is_some() {
             self.sync()?;
+        }
+        if let Some(unmerged) = &write.unmerged_states {
+            self.unmerged_files.retain(unmerged);
         }
         if let Some(raft_id) = write.raft_id {
             record_creator_node_id(&self.store_dir, raft_id);

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
 use super::*;
-use crate::raft::{RaftId, RestoredStore, StoreWrite};
-use crate::state::formats;
+use crate::raft::{RaftId, RestoredStore, StateCopy, StoreWrite};
+use crate::state::{Change, Command, PasswordHash, State, formats};
 
 fn test_log_entry(index: u64, term: u64, len: usize) -> Entry {
     Entry { index, term, data: vec![index as u8; len], ..Entry::default() }
@@ -345,6 +345,7 @@ fn files_after_crash() -> (Vec<(PathBuf, Vec<u8>)>, RestoredStore) {
     }
     files.sort();
     let expected = RestoredStore {
+        is_retired: false,
         raft_id: RaftId(0x1_0001),
         hard_state: HardState { term: 2, vote: 7, commit: 2 },
         snapshot: test_snapshot(1, 1, 30).expect("made"),
@@ -572,4 +573,60 @@ fn killed_writer_loses_no_acknowledged_write() {
         drop(store);
     }
     assert!(acknowledged > 0);
+}
+
+fn state_copy(user: &str) -> StateCopy {
+    let (name, password) = (user.to_owned(), PasswordHash::new(user.to_owned()));
+    let add = Change::UserAdd { name, role: komainu_proto::domain::UserRole::Admin, password };
+    let mut state = State::default();
+    state.apply(1, &Command { who: user.to_owned(), ..Command::from_leader(0, add) }).expect("applies");
+    StateCopy { cluster_id: 7, state: state.into() }
+}
+
+#[test]
+fn retired_store_keeps_its_log_until_it_has_a_new_raft_id() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut disk = open(dir.path()).expect("opens").store;
+    let retire = StoreWrite { retired_raft_id: initial_write().raft_id, ..log_append_write(Vec::new()) };
+    for write in [initial_write(), log_append_write(vec![test_log_entry(1, 1, 10)]), retire] {
+        disk.write(&write).expect("writes");
+    }
+    drop(disk);
+    let (mut disk, restored) = reopen_store(dir.path());
+    assert_eq!((restored.is_retired, indexes_and_terms(&restored)), (true, vec![(1, 1)]));
+    disk.write(&StoreWrite { raft_id: Some(RaftId(0x2_0001)), ..initial_write() }).expect("writes");
+    drop(disk);
+    assert!(!reopen_store(dir.path()).1.is_retired);
+}
+
+#[test]
+fn unmerged_states_outlast_a_restart_until_a_write_drops_them() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (ann, bob) = (state_copy("ann"), state_copy("bob"));
+    let mut on_disk = 0;
+    for copies in [vec![ann.clone(), bob.clone()], vec![bob], Vec::new()] {
+        let mut disk = open(dir.path()).expect("opens").store;
+        assert_eq!(disk.load_state_copies().unmerged.len(), on_disk);
+        disk.write(&StoreWrite { unmerged_states: Some(copies.clone()), ..initial_write() }).expect("writes");
+        drop(disk);
+        let loaded = reopen_store(dir.path()).0.load_state_copies().unmerged;
+        assert!(
+            loaded.len() == copies.len() && copies.iter().all(|c| loaded.iter().any(|l| l.state == c.state))
+        );
+        on_disk = copies.len();
+    }
+}
+
+#[test]
+fn last_good_state_with_a_flipped_bit_counts_as_a_damaged_store() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let load = || open(dir.path()).expect("opens").store.load_state_copies();
+    assert!(!load().has_damaged_store);
+    save_last_good_state(dir.path(), &state_copy("ann")).expect("saves");
+    assert_eq!(load().last_good.map(|copy| copy.state), Some(state_copy("ann").state));
+    let path = dir.path().join("last-state");
+    let mut bytes = fs::read(&path).expect("reads");
+    bytes[20] ^= 1;
+    fs::write(&path, bytes).expect("writes");
+    assert!(load().last_good.is_none() && load().has_damaged_store);
 }

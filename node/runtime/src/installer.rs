@@ -211,6 +211,8 @@ struct TableInstallQueue {
 #[derive(Default)]
 struct TableInstallQueueState {
     newest_cluster_state: Option<Arc<State>>,
+    /// Whether another log has replaced the one of the installed tables.
+    is_log_replaced: bool,
     stop_requested: bool,
     status: ForwardingTableInstallStatus,
 }
@@ -249,6 +251,14 @@ impl ForwardingTableInstaller {
             inbox_state.newest_cluster_state = Some(state);
             self.inbox.state_change_condvar.notify_one();
         }
+    }
+
+    /// Queues the first state of a log that has replaced this node's log, and has lower indexes. This
+    /// happens when a node rejoins a cluster whose other nodes were restored from a backup.
+    pub fn submit_from_other_log(&self, state: Arc<State>) {
+        let mut inbox_state = self.inbox.lock();
+        (inbox_state.newest_cluster_state, inbox_state.is_log_replaced) = (Some(state), true);
+        self.inbox.state_change_condvar.notify_one();
     }
 
     /// Returns the result of the latest installation of forwarding tables.
@@ -354,7 +364,12 @@ impl TableInstallWorker {
         ) {
             let index = state.index;
             if index < self.data_path.installed_tables_log_index() {
-                continue;
+                if !std::mem::take(&mut self.inbox.lock().is_log_replaced) {
+                    continue;
+                }
+                // An unchanged plan would keep its higher index, for which the standbys would wait.
+                self.installed_forwarding_plan = None;
+                self.data_path.data_path_state.set_installed_raft_log_index(0);
             }
             if let Some(proxy) = self.data_path.proxy_network.get() {
                 proxy.sync_with_state(&state);

@@ -13,6 +13,7 @@
 //! | [`owner_faults`] | warns when this node owns a group that it cannot serve |
 //! | [`readiness`] | measures how well this node could serve each group |
 //! | [`pair`] | supports two balancers without a witness |
+//! | [`aside`] | writes configurations that lost a conflict to files |
 //! | [`owner_hook`] | has a cloud provider move a group's addresses to its owner |
 //! | [`vip_probe`] | tests each service by connecting to its VIP |
 //! | [`routing`] | monitors the routing daemon that announces VIPs |
@@ -24,6 +25,7 @@
 //! | [`uplinks`] | detects uplinks that the data path does not use |
 //! | [`networks`] | warns about group addresses that may be unreachable |
 
+pub mod aside;
 pub mod backend_dns;
 pub mod balancer;
 pub mod capacity;

@@ -1,41 +1,29 @@
 //! Supports a pair of balancers without a witness. This module provides the second heartbeat path,
-//! probes the service network, and saves the changes that a split brain discards. The cluster layer
-//! makes the decisions ([`komainu_cluster::pair`]).
+//! and probes the service network. The cluster layer makes the decisions ([`komainu_cluster::pair`]).
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use komainu_cluster::pair::{
-    DiscardedConfigChanges, ProbeResult, TwoNodePartitionPolicy, network_probe_duration,
-};
-use komainu_cluster::shell::{BackupHeartbeatPath, ClusterHandle, ClusterView, PairSettings, unix_time_ms};
-use komainu_cluster::state::{Change, State};
+use komainu_cluster::pair::{ProbeResult, TwoNodePartitionPolicy, network_probe_duration};
+use komainu_cluster::shell::{BackupHeartbeatPath, ClusterHandle, ClusterView, PairSettings};
+use komainu_cluster::state::State;
 use komainu_cluster::time::Instant;
+use komainu_config::NodeConfig;
 use komainu_config::node::{Fabric, Pair};
-use komainu_config::{NodeConfig, document};
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_packet::netlink;
 use komainu_packet::segment::{ArpNdpProbeResult, ArpNdpProber, Layer2DatagramSocket};
 use komainu_packet::time::BootTime;
-use komainu_proto::diagnostics::{EventData, Warning};
+use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Announce, NodeId, Role};
 use komainu_view::node_names::node_name;
 
-/// The subdirectory of `data_dir` in which discarded changes are saved.
-const DISCARDED_CHANGES_DIR: &str = "aside";
-/// The maximum number of files with discarded changes that `komainu status` lists.
-const MAX_LISTED_DISCARDED_CHANGE_FILES: usize = 8;
 /// The delay before a service network probe is retried after a send error.
 const NETWORK_PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The delay before retrying a failed proposal. The proposal records discarded changes as a cluster
-/// event.
-const CLUSTER_EVENT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns whether the node file describes a balancer with exactly one peer. The file does not show
 /// the peer's role.
@@ -57,36 +45,15 @@ impl PeerHeartbeatSeenFlag {
     }
 }
 
-/// Returns the cluster layer's settings for a two-node cluster. Every node gets the callback that
-/// saves discarded changes, even in a larger cluster. An operator can force any cluster to continue
-/// without one of its nodes.
+/// Returns the cluster layer's settings for a two-node cluster.
 ///
 /// # Errors
 /// Fails if the heartbeat socket on the service interface cannot be opened.
 pub fn pair_settings(config: &NodeConfig, contact: &PeerHeartbeatSeenFlag) -> io::Result<PairSettings> {
-    let data_dir = config.data_dir.clone();
-    let keep = move |orphaned: &DiscardedConfigChanges| match save_orphaned_changes(
-        &data_dir,
-        orphaned,
-        unix_time_ms(),
-    ) {
-        Ok(path) => {
-            tracing::warn!(file = %path.display(), "the cluster continued without this node; this node saved \
-                its own configuration to a file before rejoining");
-            true
-        }
-        Err(error) => {
-            tracing::error!(%error, "failed to save this node's configuration to a file; the node \
-             cannot rejoin until that succeeds");
-            false
-        }
-    };
-    let settings =
-        PairSettings { save_orphaned_changes: Arc::new(keep), ..PairSettings::for_unpaired_node() };
     let Some((service, cluster)) =
         config.service_network.as_ref().zip(config.cluster.as_ref()).filter(|_| is_two_node_cluster(config))
     else {
-        return Ok(settings);
+        return Ok(PairSettings::for_unpaired_node());
     };
     let policy = match cluster.two_node_policy {
         Pair::Availability => TwoNodePartitionPolicy::Availability,
@@ -96,7 +63,7 @@ pub fn pair_settings(config: &NodeConfig, contact: &PeerHeartbeatSeenFlag) -> io
         Layer2DatagramSocket::open(&service.interface)?,
         contact.clone(),
     ));
-    Ok(PairSettings { peer_loss_policy: policy, backup_heartbeat_path: Some(second), ..settings })
+    Ok(PairSettings { peer_loss_policy: policy, backup_heartbeat_path: Some(second) })
 }
 
 /// Returns the gateway that this node probes to test its own connectivity: the gateway in the node
@@ -175,11 +142,12 @@ pub async fn serve_network_probe_requests(
             }
         }
         let view = cluster.cluster_view_watch().borrow().clone();
+        let state = view.state_copy.as_ref().unwrap_or(&view.state);
         // Do not probe the VIPs on a routed fabric, where the network itself replies for every
         // address.
-        let groups = view.state.groups.iter().filter(|_| service.fabric_type == Fabric::Switched);
+        let groups = state.groups.iter().filter(|_| service.fabric_type == Fabric::Switched);
         let vips: Vec<IpAddr> = groups.flat_map(|g| g.config.vips.iter().copied()).collect();
-        let gateway = arbiter_address(&config, &lane, &view.state, &contact).ok();
+        let gateway = arbiter_address(&config, &lane, state, &contact).ok();
         let own = lane.links().into_iter().find(|l| l.name == service.interface).and_then(|l| l.mac);
         let interface = service.interface.clone();
         let opened = probe.take();
@@ -224,123 +192,8 @@ fn boot_time_now() -> Instant {
     Instant(BootTime::now().0)
 }
 
-/// Saves discarded changes as a configuration file that `komainu apply` accepts. Returns the path
-/// once the file is synced to disk.
-fn save_orphaned_changes(
-    data_dir: &Path,
-    orphaned: &DiscardedConfigChanges,
-    wall_ms: u64,
-) -> io::Result<PathBuf> {
-    let dir = data_dir.join(DISCARDED_CHANGES_DIR);
-    fs::create_dir_all(&dir)?;
-    let name = match orphaned.base_revision {
-        Some(_) => format!("term-{}", orphaned.abandoned_log_history_id),
-        None => format!("before-term-{}", orphaned.surviving_log_history_id),
-    };
-    let (path, temporary) = (dir.join(format!("{name}.toml")), dir.join(format!(".{name}.tmp")));
-    let mut file = File::create(&temporary)?;
-    file.write_all(format_discarded_changes(orphaned, wall_ms).as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, &path)?;
-    File::open(&dir)?.sync_all()?;
-    File::open(data_dir)?.sync_all()?;
-    Ok(path)
-}
-
-fn format_discarded_changes(orphaned: &DiscardedConfigChanges, wall_ms: u64) -> String {
-    use std::fmt::Write as _;
-    let moment = komainu_view::render::time::format_timestamp;
-    let DiscardedConfigChanges {
-        abandoned_log_history_id: timeline,
-        surviving_node: to,
-        surviving_log_history_id: to_timeline,
-        base_revision: base,
-        changes,
-        ..
-    } = orphaned;
-    let (to, now) = (to.0, moment(wall_ms));
-    let mut text = match base {
-        Some(base) => format!(
-            "# This node's cluster configuration at the time when the pair reconnected, {now}.\n\
-             # This node was in standalone mode in term {timeline}, and node {to} in term \
-             {to_timeline}. The configuration of node {to} is now active.\n\
-             # Both nodes started from revision {base}. Changes made on this node since then:\n"
-        ),
-        None => format!(
-            "# This node's cluster configuration at the time when it reconnected to the cluster, {now}.\n\
-             # Node {to} was forced to continue without this node in term {to_timeline}. The \
-             configuration of node {to} is now active.\n"
-        ),
-    };
-    for r in changes {
-        let _ = writeln!(text, "#   {} {} by {:?}: {:?}", r.revision, moment(r.wall_ms), r.who, r.how);
-    }
-    if base.is_some() && changes.is_empty() {
-        text.push_str("#   only the administrative states of backends were changed\n");
-    }
-    text.push_str(
-        "# Run `komainu apply -f` with this file to replace the whole configuration. \
-     Add `--dry-run` to preview the changes.\n\n",
-    );
-    text.push_str(&document::to_toml(&orphaned.document));
-    text
-}
-
-/// Returns the files of discarded changes that have not been deleted.
-pub fn list_discarded_change_files(data_dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(data_dir.join(DISCARDED_CHANGES_DIR)).into_iter().flatten().flatten();
-    let mut files: Vec<PathBuf> =
-        entries.map(|e| e.path()).filter(|p| p.extension().is_some_and(|e| e == "toml")).collect();
-    files.sort();
-    files
-}
-
-/// Proposes one cluster event for each local file of discarded changes. Every node then shows these
-/// events.
-pub async fn report_discarded_change_files(data_dir: PathBuf, cluster: ClusterHandle) {
-    let mut views = cluster.cluster_view_watch();
-    let mut could_propose = false;
-    loop {
-        let view = views.borrow_and_update().clone();
-        // Only a member of the cluster can propose the event about a saved file.
-        let can_propose = view.leader.is_some() && view.state.member(view.node.id).is_some();
-        let (report_all, dir) = (can_propose && !could_propose, data_dir.clone());
-        could_propose = can_propose;
-        if report_all {
-            let files = tokio::task::spawn_blocking(move || list_discarded_change_files(&dir))
-                .await
-                .unwrap_or_default();
-            for file in files {
-                if !report_discarded_change_file(&file, &view, &cluster).await {
-                    could_propose = false;
-                    tokio::time::sleep(CLUSTER_EVENT_RETRY_DELAY).await;
-                }
-            }
-        }
-        if views.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-async fn report_discarded_change_file(file: &Path, view: &ClusterView, cluster: &ClusterHandle) -> bool {
-    let shown = file.display().to_string();
-    let data = EventData::ChangesSetAside { file: shown.clone() };
-    let reported = view.state.events.iter().any(|e| e.data == data && e.subject == view.node.name);
-    if reported {
-        return true;
-    }
-    let change = Change::SetAside { node: view.node.id, file: shown };
-    cluster.propose(change, komainu_cluster::state::AUTOMATIC_CHANGE_AUTHOR).await.is_ok()
-}
-
-/// Returns the warnings about standalone mode, an unreachable peer, a missing arbiter and discarded
-/// changes.
-pub fn two_node_cluster_warnings(
-    view: &ClusterView,
-    arbiter: Result<IpAddr, &str>,
-    saved_files: &[PathBuf],
-) -> Vec<Warning> {
+/// Returns the warnings about standalone mode, an unreachable peer and a missing arbiter.
+pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &str>) -> Vec<Warning> {
     let name = |node: NodeId| node_name(view, node);
     let mut warnings = Vec::new();
     let claimed = view.pair_status.last_network_probe.and_then(|s| s.claimed_address);
@@ -379,11 +232,6 @@ pub fn two_node_cluster_warnings(
             });
         }
     }
-    let named = saved_files.iter().take(MAX_LISTED_DISCARDED_CHANGE_FILES).map(|file| {
-        let file = file.display();
-        Warning::ChangesSetAside { file: file.to_string() }
-    });
-    warnings.extend(named);
     warnings
 }
 
@@ -394,9 +242,8 @@ fn other_node_names(view: &ClusterView) -> Option<String> {
     Some(if others.is_empty() { last.clone() } else { format!("{} and {last}", others.join(", ")) })
 }
 
-/// Describes the risks of forcing this node into standalone mode, one per string. `orphaned` is the
-/// place where discarded changes are saved.
-pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> {
+/// Describes the risks of forcing this node into standalone mode, one per string.
+pub fn standalone_mode_risks(view: &ClusterView) -> Vec<String> {
     let Some(peer) = other_node_names(view) else { return Vec::new() };
     let mut risks = if view.pair_status.has_exactly_two_balancers {
         vec![
@@ -405,9 +252,8 @@ pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> 
                  brain). Clients may reach either node until the nodes reconnect"
             ),
             format!(
-                "changes made while the two nodes are disconnected are not merged. The node that entered \
-                 standalone mode in the lower election term adopts the other node's configuration. It first \
-                 saves its own configuration to a file ({orphaned})"
+                "changes that are stored only on {peer} are missing on this node until {peer} returns. If you \
+                 change this node meanwhile, one side's changes are kept aside (see `komainu conflict`)"
             ),
         ]
     } else {
@@ -417,8 +263,8 @@ pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> 
                  nodes then serve the same addresses (split brain) until the nodes reconnect"
             ),
             format!(
-                "changes that are stored only on {peer} are missing on this node. When those nodes return, \
-                 they save their configuration to a file ({orphaned}) and join as new members"
+                "changes that are stored only on {peer} are missing on this node until those nodes return. \
+                 If you change this node meanwhile, their changes are kept aside (see `komainu conflict`)"
             ),
         ]
     };
@@ -433,44 +279,12 @@ pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> 
 
 #[cfg(test)]
 mod tests {
-    use komainu_cluster::state::Revision;
+    use komainu_cluster::state::Change;
+    use komainu_config::document;
 
     use super::*;
 
     const ONE_GROUP_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
-
-    fn sample_discarded_config_changes() -> DiscardedConfigChanges {
-        let document = document::parse("services.toml", ONE_GROUP_CONFIG_TOML).unwrap().document;
-        let change = Revision {
-            revision: 5,
-            document: document.clone(),
-            who: "uid 0 on lb1\n[[group]]".to_owned(),
-            wall_ms: 1_700_000_000_000,
-            how: "apply".to_owned(),
-        };
-        DiscardedConfigChanges {
-            abandoned_log_history_id: 9,
-            surviving_node: NodeId(2),
-            surviving_log_history_id: 12,
-            base_revision: Some(4),
-            changes: vec![Arc::new(change)],
-            document,
-        }
-    }
-
-    #[test]
-    fn saved_changes_form_a_valid_configuration() {
-        let dir = tempfile::tempdir().unwrap();
-        let orphaned = sample_discarded_config_changes();
-        let path = save_orphaned_changes(dir.path(), &orphaned, 1_700_000_001_000).unwrap();
-        let text = fs::read_to_string(&path).unwrap();
-        assert_eq!(document::parse("aside", &text).unwrap().document, orphaned.document);
-        assert!(text.contains("#   5 "), "{text}");
-        // Saving again after a crash overwrites the same file.
-        save_orphaned_changes(dir.path(), &orphaned, 1_700_000_002_000).unwrap();
-        assert_eq!(list_discarded_change_files(dir.path()), [path]);
-        assert!(list_discarded_change_files(Path::new("/nonexistent")).is_empty());
-    }
 
     /// Returns the cluster view of node 1 while its peer is unreachable. `probe` is the result of
     /// the service network probe.
@@ -511,6 +325,9 @@ mod tests {
             },
             warnings: Vec::new(),
             log_has_busy_backend: false,
+            state_copy: None,
+            has_lost_state: false,
+            unmerged_states: Vec::new(),
             heartbeat_stall_stats: Default::default(),
             snapshot_taken_at: Instant(0),
         }
@@ -520,7 +337,7 @@ mod tests {
     fn node_without_its_peer_warns_why_it_does_not_take_over() {
         let gateway = Ok(IpAddr::from([192, 0, 2, 254]));
         let shown = |policy, probe, arbiter| {
-            two_node_cluster_warnings(&cluster_view_without_peer(policy, probe), arbiter, &[])
+            two_node_cluster_warnings(&cluster_view_without_peer(policy, probe), arbiter)
                 .iter()
                 .map(Warning::code)
                 .collect::<Vec<_>>()
@@ -540,10 +357,9 @@ mod tests {
             TwoNodePartitionPolicy::Safety,
             Some((Some(true), Some("192.0.2.100"))),
         );
-        assert_eq!(standalone_mode_risks(&claimed, "aside").len(), 3);
+        assert_eq!(standalone_mode_risks(&claimed).len(), 3);
         assert_eq!(
-            standalone_mode_risks(&cluster_view_without_peer(TwoNodePartitionPolicy::Safety, None), "aside")
-                .len(),
+            standalone_mode_risks(&cluster_view_without_peer(TwoNodePartitionPolicy::Safety, None)).len(),
             2
         );
     }

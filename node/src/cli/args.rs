@@ -177,6 +177,13 @@ pub enum Command {
         /// Show the changes of this revision, key by key
         revision: Option<u64>,
     },
+    /// Show, restore or delete changes that lost a conflict
+    #[command(
+        after_help = "If two nodes are changed while they cannot reach each other, one state stays active and the \
+            cluster keeps the other. In the output, + marks what restoring the kept state would add, - what it \
+            would remove, and ~ what it would change."
+    )]
+    Conflict(super::conflict::ConflictArgs),
     /// Apply an earlier revision of the configuration again
     Restore {
         /// Revision to restore

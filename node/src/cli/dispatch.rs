@@ -113,6 +113,7 @@ async fn run_remote_command(client: &mut Client, output: &Output, command: Comma
             document::export(client, output, revision, states, no_defaults).await
         }
         Command::History { revision } => history::run_history_command(client, output, revision).await,
+        Command::Conflict(args) => super::conflict::run_conflict_command(client, output, args).await,
         Command::Group(GroupCommand::Add(args)) => edit::add_group(client, output, args).await,
         Command::Restore { revision, if_revision, dry_run, yes } => {
             let request = RestoreRequest { revision, if_revision, dry_run };

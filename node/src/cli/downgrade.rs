@@ -5,7 +5,7 @@ use komainu_proto::admin::HistoryRequest;
 
 use super::CliError;
 use super::connect::Client;
-use super::document;
+use super::{conflict, document};
 
 /// Returns a sentence that says what prevents a downgrade, or `None` if nothing does.
 ///
@@ -20,7 +20,14 @@ pub async fn downgrade_blocker(client: &Client) -> Result<Option<String>, CliErr
             return Ok(Some(describe_blocker(&place, entry.revision, newer)));
         }
     }
-    Ok(None)
+    // A node of the previous release does not know the call, and keeps no conflicts.
+    let conflicts = conflict::fetch_conflicts(client).await.unwrap_or_default();
+    Ok(conflicts.first().map(|conflict| {
+        format!(
+            "the previous release cannot read conflict {0}: delete it with `komainu conflict {0} --discard`",
+            conflict.id
+        )
+    }))
 }
 
 /// Says how long the setting at `place` prevents a downgrade. The setting is in `revision`, after

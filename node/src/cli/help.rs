@@ -11,7 +11,7 @@ const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Getting started", &["setup", "import", "demo"]),
     ("Status and troubleshooting", &["status", "events", "report", "flows", "trace", "check"]),
     ("Services and backends", &["group", "service", "backend", "machine", "certificate"]),
-    ("Configuration", &["apply", "confirm", "rollback", "export", "history", "restore"]),
+    ("Configuration", &["apply", "confirm", "rollback", "export", "history", "restore", "conflict"]),
     ("Cluster administration", &["switchover", "node", "upgrade", "backup", "user", "alert"]),
     ("Daemon and tools", &["run", "cleanup", "keygen", "completions", "version"]),
 ];

@@ -50,7 +50,13 @@ pub async fn run_history_command(
         let known = known.iter().map(String::as_str);
         return Err(CliError::new(unknown_name_message("revision", &revision.to_string(), known)));
     };
-    show_revision(client, output, entry).await
+    show_revision(client, output, entry, revision_before(&entries, revision)).await
+}
+
+/// Returns the number of the revision that was active before `revision`. Numbers can be skipped.
+fn revision_before(entries: &[HistoryEntry], revision: u64) -> u64 {
+    let earlier = entries.iter().map(|entry| entry.revision).filter(|number| *number < revision);
+    earlier.max().unwrap_or(revision.saturating_sub(1))
 }
 
 async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntry]) -> Result<(), CliError> {
@@ -63,7 +69,7 @@ async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntr
             Some((revision, document)) if revision == entry.revision => document,
             _ => fetch_revision_if_available(client, entry.revision).await?,
         };
-        let previous = entry.revision.saturating_sub(1);
+        let previous = revision_before(entries, entry.revision);
         let old = fetch_revision_if_available(client, previous).await?;
         summaries
             .push(old.as_ref().zip(new).map(|(old, new)| edit::summarize(&edit::diff_documents(old, &new))));
@@ -92,10 +98,15 @@ async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntr
     output.print_text(&table.to_string())
 }
 
-async fn show_revision(client: &Client, output: &Output, entry: &HistoryEntry) -> Result<(), CliError> {
+async fn show_revision(
+    client: &Client,
+    output: &Output,
+    entry: &HistoryEntry,
+    previous: u64,
+) -> Result<(), CliError> {
     let revision = entry.revision;
     let (_, new) = document::fetch_config_revision(client, Some(revision)).await?;
-    let old = fetch_revision_if_available(client, revision.saturating_sub(1)).await?;
+    let old = fetch_revision_if_available(client, previous).await?;
     let changes = old.map(|old| edit::diff_documents(&old, &new));
     let value = RevisionJson {
         entry: json::to_cli_json(entry),

@@ -13,7 +13,7 @@
 //! | [`version_compatibility`] | Rejects settings that the queried node's release does not support. |
 //! | [`document`] | `apply`, `confirm`, `rollback`, `export`, `restore` |
 //! | `verify` | The option `--verify`. |
-//! | [`history`] | `history` |
+//! | [`history`], [`conflict`] | `history`, `conflict` |
 //! | [`service_view`] | `service list`, `service show` |
 //! | [`edit`] | `group add`, `service set`, `service unset` |
 //! | [`service`], [`backend`], [`machine`], [`user`], [`alert`], [`backup`], [`setup`], [`import`] | The commands with these names. |
@@ -38,6 +38,7 @@ pub mod certificate;
 pub mod cluster;
 pub mod complete;
 mod confirm;
+pub mod conflict;
 pub mod connect;
 pub mod dispatch;
 pub mod document;

@@ -31,6 +31,9 @@ pub(super) fn daemon_warning_source(
     let data_dir = config.data_dir.clone();
     Arc::new(move |view| {
         let mut warnings = Vec::from_iter(not_a_member_warning(view));
+        warnings.extend(
+            view.unmerged_states.iter().map(|state| Warning::StateNotMerged { revision: state.revision }),
+        );
         warnings.extend(logging::dropped_lines_warning());
         warnings.extend(of_components());
         warnings.extend(low_space_warning(&data_dir));
@@ -197,6 +200,9 @@ mod tests {
             pair_status: komainu_cluster::core::TwoNodeClusterStatus::unpaired("a test"),
             warnings: vec![],
             log_has_busy_backend: false,
+            state_copy: None,
+            has_lost_state: false,
+            unmerged_states: Vec::new(),
             heartbeat_stall_stats: Default::default(),
             snapshot_taken_at: komainu_cluster::time::Instant(0),
         }

@@ -76,9 +76,7 @@ impl Tasks {
         // VIPs.
         let contact = balancer.has_reached_peer.clone();
         self.add_finite(pair::serve_network_probe_requests(config.clone(), lane(), cluster(), contact));
-        if pair::is_two_node_cluster(config) {
-            self.add_finite(pair::report_discarded_change_files(config.data_dir.clone(), cluster()));
-        }
+        self.add_finite(komainu_runtime::aside::maintain_files(config.data_dir.clone(), cluster()));
     }
 
     /// Adds a task that must run for as long as the daemon. The error for its end shows `name`.

@@ -53,6 +53,9 @@ fn empty_snapshot() -> MetricsSnapshot {
         pair_status: TwoNodeClusterStatus::unpaired(""),
         warnings: Vec::new(),
         log_has_busy_backend: false,
+        state_copy: None,
+        has_lost_state: false,
+        unmerged_states: Vec::new(),
         heartbeat_stall_stats: Default::default(),
         snapshot_taken_at: Instant(0),
     };

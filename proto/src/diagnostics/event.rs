@@ -57,6 +57,22 @@ catalogue! {
         ChangesSetAside "changes_set_aside" Warning [] { file: String }
             => format!("the configuration changes that this node made during the split brain were saved in {file}");
 
+        /// A node rejoined with changes that the cluster lacked, and the cluster adopted its state.
+        StateAdopted "state_adopted" Info [] { revision: u64 }
+            => format!("the cluster adopted this node's newer state, with revision {revision}");
+
+        /// A node rejoined after both it and the cluster had been changed. Its state is kept.
+        ConflictKept "conflict_kept" Warning [] { id: u64 }
+            => format!("this node's state conflicts with the cluster's, and is kept as conflict {id}");
+
+        /// An administrator activated the state that had lost a conflict.
+        ConflictRestored "conflict_restored" Info [] { id: u64 }
+            => format!("the state of conflict {id} was restored");
+
+        /// An administrator deleted the state that had lost a conflict.
+        ConflictDiscarded "conflict_discarded" Info [] { id: u64 }
+            => format!("the state of conflict {id} was deleted");
+
         /// A backend was enabled, drained or disabled.
         BackendAdminChanged "backend_admin_changed" Info [] { previous: AdminState, state: AdminState, deadline_s: u64 }
             => format!("{previous} -> {state}{}", format_disable_deadline(*deadline_s));
@@ -148,6 +164,12 @@ catalogue! {
         /// The peer of a standalone node returned.
         StandaloneEnded "standalone_ended" Info [] { peer: String }
             => format!("left standalone mode: {peer} votes again");
+
+        /// Too many stores were damaged, empty or outdated for a quorum, and the cluster continued
+        /// from the best remaining state.
+        ClusterRecovered "cluster_recovered" Warning [] { revision: u64 }
+            => format!("too few stores were usable for a quorum, and the cluster recovered from this \
+                        node's copy of revision {revision}");
 
         /// A certificate was uploaded.
         CertificateStored "certificate_stored" Info [] { replaced: bool, order_cancelled: bool }

@@ -171,22 +171,23 @@ catalogue! {
         /// A peer's `data_dir` holds the state of a different cluster.
         ForeignCluster "foreign_cluster" Warning [node_id] { node_id: u64 }
             => format!("Node {node_id} belongs to another cluster."),
-            "To make that node join this cluster, stop it, move its data_dir aside, and start it again.";
+            "To make that node join this cluster, stop it, rename the directory `store` in its data_dir, and start \
+             it again. Its changes are then merged or kept as a conflict.";
 
         /// This node's `data_dir` holds the state of a different cluster than its peers have.
         ForeignClusterNoQuorum "foreign_cluster_no_quorum" Warning [node_id] { node_id: u64 }
             => format!("Node {node_id} belongs to another cluster, and this node's own cluster has no \
                         quorum."),
-            format!("To make this node join the other cluster, stop komainu here, move this node's data_dir \
-                 aside, and start it again. Leave node {node_id} as it is.");
+            format!("To make this node join the other cluster, stop komainu here, rename the directory \
+                 `store` in data_dir, and start it again. This node's changes are then merged or kept as a conflict. \
+                 Leave node {node_id} as it is.");
 
         /// This node founded a cluster by itself before it was given peers.
         ForeignClusterFoundedAlone "foreign_cluster_founded_alone" Warning [node_id] { node_id: u64 }
             => format!("Node {node_id} belongs to another cluster. This node created its own cluster and is \
                  the only member."),
-            "To make this node join the other cluster, stop komainu here, move this node's data_dir aside, \
-             and start it again. This node's current cluster configuration is not carried over; it stays in \
-             the moved directory.";
+            "To make this node join the other cluster, stop komainu here, rename the directory `store` in \
+             data_dir, and start it again. This node's changes are then merged or kept as a conflict.";
 
         /// Two node files have the same `name`.
         DuplicateNodeName "duplicate_node_name" Warning [node_id] { node_id: u64, name: String }
@@ -277,13 +278,29 @@ catalogue! {
         PeerLostProbing "peer_lost_probing" Warning [node] { node: String }
             => format!("Peer {node} is unreachable, and this node is checking whether it may take over.");
 
-        /// The configuration was changed on both nodes of a partitioned pair, and the cluster
-        /// discarded this node's changes.
+        // Conflicting changes
+
+        /// Two nodes were changed while they could not reach each other.
+        ///
+        /// Run `komainu conflict` to see the differences, and restore or discard the kept state.
+        StateConflict "state_conflict" Warning [id] { id: u64, node: String }
+            => format!("Node {node} and the cluster were both changed while they could not reach each other. \
+                        The changes of {node} are not active, and are kept as conflict {id}."),
+            format!("Run `komainu conflict {id}` to see the differences, and restore or discard the kept state.");
+
+        /// A node has changes that the cluster lacks, and the cluster cannot take them over yet.
+        StateNotMerged "state_not_merged" Warning [] { revision: u64 }
+            => format!("This node has changes that the cluster lacks (revision {revision}), and keeps them in its \
+                        data_dir."),
+            "Upgrade all members to this node's release, and resolve the conflicts that `komainu conflict` \
+             lists. The changes are then merged automatically. Do not delete this node's data_dir.";
+
+        /// The cluster has not adopted this node's configuration, and the node has written it to a file.
         ChangesSetAside "changes_set_aside" Warning [file] { file: String }
             => format!("This node's configuration was changed while it was cut off from the cluster. The \
-                        changes were saved in {file}."),
-            format!("Apply the saved changes with `komainu apply -f {file}`, and remove the file when you no longer need \
-                 it.");
+                        configuration was saved in {file}."),
+            format!("To combine it with the active configuration, edit the file and run `komainu apply -f {file}`. \
+                 Remove the file when you no longer need it.");
 
         // Storage and the machine
 
@@ -295,25 +312,40 @@ catalogue! {
 
         /// The node's stored cluster state was corrupt, and an empty one has replaced it.
         ///
-        /// Check the disk. The node receives the cluster state from the other nodes.
+        /// Check the disk. The node receives the cluster state from the other nodes, or recovers it from
+        /// its own copy.
         StoreReplaced "store_replaced" Warning [path] { path: String, reason: String }
             => format!("This node's stored cluster state was unusable ({reason}) and was moved to \
                         {path}."),
-            "This node starts empty, as a new member.";
+            "This node rejoins as a new member. Check its disk.";
+
+        /// The node has no usable store, and no cluster has admitted it again.
+        WaitingForMembers "waiting_for_members" Critical [] { revision: u64 }
+            => format!("This node has no usable store, and finds no leader. It has a copy of the cluster state with \
+                        revision {revision}."),
+            "Start the other members. The cluster recovers by itself when all of them run. If they are lost for \
+             good, run `komainu node force` here. Do not delete this node's data_dir.";
+
+        /// The node's store is damaged, and it has no copy of the state.
+        StateLost "state_lost" Critical [] {}
+            => "This node's store is damaged, and it has no copy of the cluster state. It does not create an empty \
+                cluster.",
+            "Start a node that has the state. If no node has it, stop komainu on all nodes, rename their \
+             data_dir, start them again, and restore a backup.";
 
         /// An old copy of this node's cluster state is still on the disk.
         OldStoreKept "old_store_kept" Warning [path] { path: String }
             => format!("An earlier copy of this node's cluster state was moved to {path}."),
-            "Remove the old copy of the cluster state when you no longer need it.";
+            "Remove the old copy once the cluster is running and has its configuration.";
 
         /// The machine was reverted to a snapshot.
         ///
-        /// Wait for the node to rejoin. If all machines were reverted, restart all daemons.
+        /// Start all members, and wait for the node to rejoin.
         StoreOutdated "store_outdated" Warning [] { node_id: u64 }
             => format!("This node's stored cluster state is older than the one that node {node_id} last saw. \
                         This machine or its data_dir was restored from an earlier state."),
             "This node does not vote for now. It rejoins as a new member as soon as the cluster has a \
-             leader. If every machine was restored, restart komainu on all of them.";
+             leader. Start all members.";
 
         /// A node that lost its disk is rejoining.
         ///

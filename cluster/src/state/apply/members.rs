@@ -42,7 +42,11 @@ impl State {
         let (role, address, voter) = (node.role, node.address.to_string(), member.voter);
         let mut attributed = Cow::Borrowed(command);
         let data = match at {
-            Ok(at) if self.members[at] == *member => return Ok(self.build_command_outcome(false)),
+            // A new format causes no event, because earlier releases do not see it.
+            Ok(at) if (&self.members[at].node, self.members[at].voter) == (node, voter) => {
+                self.members[at].format = member.format;
+                return Ok(self.build_command_outcome(false));
+            }
             Ok(at) => {
                 self.members[at] = member.clone();
                 EventData::NodeChanged { role, address, voter }
@@ -90,7 +94,7 @@ impl State {
         Ok(self.build_command_outcome(true))
     }
 
-    pub(super) fn request_join(
+    pub(in crate::state) fn request_join(
         &mut self,
         command: &Command,
         node: &NodeIdentity,
@@ -117,7 +121,7 @@ impl State {
         Ok(self.build_command_outcome(true))
     }
 
-    pub(super) fn request_member_removal(
+    pub(in crate::state) fn request_member_removal(
         &mut self,
         command: &Command,
         node: NodeId,

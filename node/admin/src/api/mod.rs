@@ -12,6 +12,7 @@
 //! | [`certificates`], `certificate_preview`, [`acme_orders`] | Manage TLS certificates and ACME orders. |
 //! | [`users`], `revocations` | Manage console users and revoked admin certificates. |
 //! | `alerts`, `secrets` | Manage alert receivers, and export data for backups. |
+//! | [`conflicts`] | Lists the states that conflict with the active one. |
 //! | [`review`] | Authorises, validates, previews, tries and commits a change. |
 //! | [`status`] | Reports warnings, nodes, backends, connections and the history. |
 //! | [`query`] | Queries other nodes for data that is not replicated. |
@@ -22,6 +23,7 @@ pub mod acme_orders;
 mod alerts;
 mod certificate_preview;
 pub mod certificates;
+pub mod conflicts;
 pub mod context;
 pub mod errors;
 pub mod password_masking;

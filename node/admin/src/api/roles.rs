@@ -20,6 +20,7 @@ pub fn minimum_role(call: &str) -> UserRole {
         | "Restore"
         | "Export"
         | "History"
+        | "ConflictList"
         | "Verdict"
         | "CertificateList"
         | "CertificateAccount"

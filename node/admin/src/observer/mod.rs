@@ -157,7 +157,8 @@ impl TrafficLog {
     fn begin_change(&mut self, state: &State, state_before: Option<Arc<State>>, balancer: Option<&Balancer>) {
         // A rollback returns to an earlier configuration, whose traffic is comparable too.
         let document = |revision: u64| state.revision(revision).map(|found| &found.document);
-        let previous = document(state.revision.saturating_sub(1)).filter(|_| state.pending.is_some());
+        let previous =
+            state.revision_before(state.revision).filter(|_| state.pending.is_some()).map(|r| &r.document);
         let mut known = BTreeMap::new();
         let baseline = self.baseline(|revision| {
             *known.entry(revision).or_insert_with(|| previous.is_some() && document(revision) == previous)

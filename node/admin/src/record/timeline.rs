@@ -52,5 +52,5 @@ fn is_caused_by_changed_check(outage: &ClientOutage, changes: &[admin::Event], s
 }
 
 fn documents_around(state: &State, revision: u64) -> Option<(&Document, &Document)> {
-    Some((&state.revision(revision.checked_sub(1)?)?.document, &state.revision(revision)?.document))
+    Some((&state.revision_before(revision)?.document, &state.revision(revision)?.document))
 }

@@ -91,8 +91,8 @@ impl Balancer {
         warnings.extend(self.owner_hook_progress.outage_warnings(view));
         warnings.extend(unsynced_standby_warnings(view, self.flow_sync_peers()));
         let arbiter = pair::arbiter_address(&self.config, lane, state, &self.has_reached_peer);
-        let discarded = pair::list_discarded_change_files(&self.config.data_dir);
-        warnings.extend(pair::two_node_cluster_warnings(view, arbiter, &discarded));
+        warnings.extend(pair::two_node_cluster_warnings(view, arbiter));
+        warnings.extend(crate::aside::saved_file_warnings(&self.config.data_dir));
         warnings
     }
 }

@@ -193,9 +193,15 @@ impl Balancer {
     /// Passes every new state to the installer and the health checker, until the cluster layer stops.
     pub async fn follow_state(self: Arc<Self>) {
         let (mut views, mut followed) = (self.cluster.cluster_view_watch(), HealthCheckedServices::default());
+        let mut last_index = 0;
         while let Some(installer) = self.table_installer() {
             let state = views.borrow_and_update().state.clone();
-            installer.submit(state.clone());
+            // While a node rejoins, its state is empty and its tables stay installed.
+            if state.index > 0 && state.index < std::mem::replace(&mut last_index, state.index) {
+                installer.submit_from_other_log(state.clone());
+            } else {
+                installer.submit(state.clone());
+            }
             let (changed, gone) = followed.update_from_state(&state, self.config.id);
             if !changed.is_empty() || !gone.is_empty() {
                 // Thousands of new backends can take seconds under a CPU limit. The runtime must keep

@@ -161,6 +161,24 @@ fn installed_index_advances_after_tables_are_installed() {
 }
 
 #[test]
+fn state_of_another_log_is_installed_although_its_index_is_lower() {
+    let mut fixture = InstallerFixture::new();
+    fixture.cluster_state.advance_past_empty_log_entry(100);
+    let old_index = fixture.apply_groups(&["a"]);
+    fixture.submit();
+    fixture.wait_for_installed_raft_index(old_index);
+    fixture.cluster_state = State::default();
+    let new_index = fixture.apply_groups(&["a", "b"]);
+    fixture.installer.submit_from_other_log(Arc::new(fixture.cluster_state.clone()));
+    let end = std::time::Instant::now() + TEST_TIMEOUT;
+    while fixture.adapter.installed_tables_log_index() != new_index {
+        assert!(std::time::Instant::now() < end, "the lower index was not installed");
+        std::thread::yield_now();
+    }
+    assert_eq!(fixture.installed_revisions(), [old_index, new_index]);
+}
+
+#[test]
 fn entry_without_table_changes_only_advances_the_index() {
     let mut fixture = InstallerFixture::new();
     let index = fixture.apply_groups(&["a"]);
@@ -213,7 +231,7 @@ fn installation_is_delayed_unless_a_lease_needs_it() {
     let address = ([192, 0, 2, 9], 7800).into();
     let node = NodeIdentity { id: NodeId(1), name: "lb1".to_owned(), role: Role::Balancer, address };
     let group = fixture.cluster_state.groups[0].id;
-    let join = Change::MemberPut { member: Member { raft_id: 1, node, voter: true } };
+    let join = Change::MemberPut { member: Member { raft_id: 1, node, voter: true, format: 0 } };
     for change in [join, Change::Assign { group, node: NodeId(1), epoch: 1 }] {
         let index = fixture.cluster_state.index + 1;
         fixture.cluster_state.apply(index, &Command::from_leader(0, change)).unwrap();

@@ -322,7 +322,7 @@ proptest! {
             let address = std::net::SocketAddr::from(([198, 51, 100, id], 7800));
             let id = NodeId(id.into());
             let node = NodeIdentity { id, name: name.to_owned(), role: Role::Balancer, address };
-            world.apply_change(Change::MemberPut { member: Member { raft_id: id.0, node, voter: true } });
+            world.apply_change(Change::MemberPut { member: Member { raft_id: id.0, node, voter: true, format: 0 } });
             world.apply_change(Change::Proxy { node: id, serves: true, reason: String::new() });
         }
         let mut tables = None;

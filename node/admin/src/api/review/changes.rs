@@ -434,6 +434,8 @@ fn describe_change(change: &Change) -> String {
         Change::UserRemove { name } => format!("user remove {name}"),
         Change::AlertPut { receiver } => format!("alert add {} ({})", receiver.name, receiver.shown),
         Change::AlertRemove { receiver } => format!("alert remove {receiver}"),
+        Change::ConflictRestore { id } => format!("conflict {id} restore"),
+        Change::ConflictDiscard { id } => format!("conflict {id} discard"),
         // The other variants are internal changes that an operator cannot request, so their debug
         // output is sufficient.
         other => format!("{other:?}"),

@@ -246,7 +246,7 @@ mod isolation_tests {
         let text = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
         let document = komainu_config::document::parse("services.toml", text).unwrap().document;
         let mut state = State::default();
-        let join = Change::MemberPut { member: Member { raft_id: 1, node, voter: true } };
+        let join = Change::MemberPut { member: Member { raft_id: 1, node, voter: true, format: 0 } };
         state.apply(1, &Command::from_leader(0, join)).unwrap();
         let apply = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(2, &Command::from_leader(0, apply)).unwrap();
@@ -290,6 +290,9 @@ mod isolation_tests {
             pair_status: komainu_cluster::core::TwoNodeClusterStatus::unpaired("a test"),
             warnings: vec![],
             log_has_busy_backend: false,
+            state_copy: None,
+            has_lost_state: false,
+            unmerged_states: Vec::new(),
             heartbeat_stall_stats: Default::default(),
             snapshot_taken_at: komainu_cluster::time::Instant(0),
         };

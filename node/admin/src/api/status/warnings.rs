@@ -13,7 +13,7 @@ use komainu_proto::domain::Role;
 use komainu_runtime::peers::query_peers;
 use komainu_system::saturating_millis;
 use komainu_view::health;
-use komainu_view::node_names::member_name_or_id;
+use komainu_view::node_names::{member_name_or_id, node_name};
 
 use super::maintenance::{Maintenance, downgrade_warning_caused_by_switchover};
 use super::multi_vip_status;
@@ -144,6 +144,7 @@ pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
         return vec![warning];
     }
     let mut warnings: Vec<Warning> = no_leader_warning(view).into_iter().collect();
+    warnings.extend(conflict_warnings(view));
     warnings.extend(membership_warnings(view));
     warnings.extend(no_standby_warnings(view));
     warnings.extend(balancer_not_ready_warnings(view));
@@ -153,6 +154,13 @@ pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
     warnings.extend(komainu_health::warnings::backend_warnings(&view.state));
     warnings.extend(super::verdict::rollback_warning(view));
     warnings
+}
+
+/// Returns a warning for each kept state that no administrator has reviewed.
+fn conflict_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> + '_ {
+    let unreviewed = view.state.conflicts.iter().filter(|conflict| !conflict.is_reviewed);
+    unreviewed
+        .map(|conflict| Warning::StateConflict { id: conflict.id, node: node_name(view, conflict.node) })
 }
 
 /// Returns the warnings about peers that are unreachable or not members.
@@ -169,11 +177,18 @@ fn service_warnings(view: &ClusterView) -> Vec<Warning> {
     no_proxy.into_iter().chain(multi_vip_status::service_warnings(state)).collect()
 }
 
-/// Returns a warning if the configured nodes have not formed a cluster yet.
+/// Returns a warning if the configured nodes have not formed a cluster yet, or if this node has lost
+/// its store and no cluster has admitted it again.
 pub(super) fn cluster_not_formed_warning(view: &ClusterView) -> Option<Warning> {
     let nodes = view.members.len() as u64;
-    if !view.state.members.is_empty() || view.leader.is_some() || nodes < 2 {
+    if !view.state.members.is_empty() || view.leader.is_some() {
         return None;
+    }
+    if let Some(copy) = &view.state_copy {
+        return Some(Warning::WaitingForMembers { revision: copy.revision });
+    }
+    if view.has_lost_state || nodes < 2 {
+        return view.has_lost_state.then_some(Warning::StateLost {});
     }
     let (running, needed) = (view.members.iter().filter(|member| member.alive).count() as u64, nodes / 2 + 1);
     if running >= needed {

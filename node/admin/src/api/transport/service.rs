@@ -24,6 +24,7 @@ use crate::api::acme_orders;
 use crate::api::alerts;
 use crate::api::certificate_preview;
 use crate::api::certificates;
+use crate::api::conflicts;
 use crate::api::context::Context;
 use crate::api::errors;
 use crate::api::password_masking;
@@ -344,6 +345,38 @@ impl Admin for AdminService {
         ))
     }
 
+    async fn conflict_list(
+        &self,
+        request: Request<ConflictListRequest>,
+    ) -> Result<Response<ConflictListResponse>, Status> {
+        let role = self.authorize(&request, "ConflictList")?.role;
+        let view = self.context.cluster.current_cluster_view();
+        let response = tokio::task::spawn_blocking(move || conflicts::list(&view, role)).await;
+        response.map(Response::new).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    async fn conflict_restore(
+        &self,
+        request: Request<ConflictRestoreRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let caller = self.authorize(&request, "ConflictRestore")?;
+        let change = Change::ConflictRestore { id: request.into_inner().id };
+        Ok(Response::new(changes::to_change_response(
+            changes::propose(&self.context, change, &caller).await?,
+        )))
+    }
+
+    async fn conflict_discard(
+        &self,
+        request: Request<ConflictDiscardRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let caller = self.authorize(&request, "ConflictDiscard")?;
+        let change = Change::ConflictDiscard { id: request.into_inner().id };
+        Ok(Response::new(changes::to_change_response(
+            changes::propose(&self.context, change, &caller).await?,
+        )))
+    }
+
     async fn admin_certificate_revoke(
         &self,
         request: Request<AdminCertificateRevokeRequest>,
@@ -589,8 +622,7 @@ impl Admin for AdminService {
                  network path"
             ));
         }
-        let risks =
-            pair::standalone_mode_risks(&view, &self.context.data_dir.join("aside").display().to_string());
+        let risks = pair::standalone_mode_risks(&view);
         let forced = request.into_inner().confirmed;
         if forced {
             let outcome = self.context.cluster.force_standalone(&who).await.map_err(|error| match error {

@@ -1,0 +1,96 @@
+//! Describes how a kept state differs from the active one. No line contains a secret.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::change::DiffLine;
+use super::document::{diff_against_active_config, escape_control_chars};
+use super::model::State;
+use super::saved::SavedState;
+
+/// An item of a state: a description for administrators, and the data that is compared.
+type Item<T> = (String, T);
+
+impl State {
+    /// Returns whether administrators have set the same in both states.
+    pub fn has_same_settings(&self, other: &State) -> bool {
+        let nodes = |state: &State| -> BTreeSet<_> {
+            let members = state.members.iter().map(|m| &m.node);
+            members.chain(state.joining.iter().map(|j| &j.node)).map(|node| node.id).collect()
+        };
+        self.revision == other.revision
+            && (&self.users, &self.revoked_certificates) == (&other.users, &other.revoked_certificates)
+            && (&self.pending, &self.conflicts) == (&other.pending, &other.conflicts)
+            && (nodes(self), &self.leaving) == (nodes(other), &other.leaving)
+            && self.differences_to(&other.to_saved_state()).is_empty()
+    }
+
+    /// Returns what restoring `kept` would change.
+    pub fn differences_to(&self, kept: &SavedState) -> Vec<DiffLine> {
+        let (active, mut kept) = (self.to_saved_state(), kept.clone());
+        kept.restrict_access(&active);
+        let mut lines = diff_against_active_config(self, &kept.document_with_admin_states());
+        let sides = [&active, &kept];
+        // The configuration does not list the backends that come from DNS.
+        compare(&mut lines, sides, |state| {
+            let is_configured = |service: &str, backend: &str| {
+                let services = state.document.services.iter().filter(|s| s.name == service);
+                services.flat_map(|s| &s.backends).any(|b| b.name == backend)
+            };
+            let discovered = state.maintenance.iter().filter(|m| !is_configured(&m.service, &m.backend));
+            let path = |service, backend| format!("service \"{service}\".backend \"{backend}\".admin");
+            discovered.map(|m| (path(&m.service, &m.backend), (m.admin.to_string(), ()))).collect()
+        });
+        compare(&mut lines, sides, |state| {
+            let certificates = state.certificates.iter();
+            certificates
+                .map(|c| (format!("certificate \"{}\"", c.name), (c.hosts.join(", "), &c.sealed)))
+                .collect()
+        });
+        compare(&mut lines, sides, |state| {
+            let orders = state.orders.iter();
+            orders
+                .map(|o| (format!("ACME order \"{}\"", o.name), (o.hosts.join(", "), (o.dns, &o.profile))))
+                .collect()
+        });
+        compare(&mut lines, sides, |state| {
+            state.account.iter().map(|a| ("ACME account".to_owned(), (a.directory.clone(), a))).collect()
+        });
+        compare(&mut lines, sides, |state| {
+            state
+                .users
+                .iter()
+                .map(|u| (format!("user \"{}\"", u.name), (u.role.to_string(), &u.password)))
+                .collect()
+        });
+        compare(&mut lines, sides, |state| {
+            let receivers = state.receivers.iter();
+            receivers
+                .map(|r| (format!("alert receiver \"{}\"", r.name), (r.shown.clone(), &r.sealed)))
+                .collect()
+        });
+        compare(&mut lines, sides, |state| {
+            let path = |node| format!("node \"{}\"", self.node_name(Some(node)));
+            state.drained.iter().map(|node| (path(*node), ("drained".to_owned(), ()))).collect()
+        });
+        lines
+    }
+}
+
+/// Adds a line for each item that differs between the active and the kept state. `items` returns
+/// one kind of item, by path.
+fn compare<'s, T: PartialEq>(
+    lines: &mut Vec<DiffLine>,
+    sides: [&'s SavedState; 2],
+    items: impl Fn(&'s SavedState) -> BTreeMap<String, Item<T>>,
+) {
+    let [active, kept] = sides.map(items);
+    let paths: BTreeSet<&String> = active.keys().chain(kept.keys()).collect();
+    for path in paths.into_iter().filter(|path| active.get(*path) != kept.get(*path)) {
+        let [from, mut to] =
+            [&active, &kept].map(|side| side.get(path).map(|(text, _)| escape_control_chars(text)));
+        if from == to {
+            to = to.map(|text| text + " (changed)");
+        }
+        lines.push(DiffLine { path: escape_control_chars(path), from, to });
+    }
+}

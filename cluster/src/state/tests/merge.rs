@@ -1,0 +1,195 @@
+//! Tests of merging a diverged state, and of restoring a conflict.
+
+use komainu_proto::domain::UserRole;
+
+use super::*;
+
+const SENDER: NodeId = NodeId(2);
+
+fn add_user(name: &str) -> Change {
+    Change::UserAdd { name: name.into(), role: UserRole::Admin, password: PasswordHash::new("old".into()) }
+}
+
+fn put_certificate(name: &str) -> Change {
+    let (hosts, issuer, sealed) = (vec!["example.com".to_owned()], String::new(), "secret".to_owned());
+    Change::CertificatePut {
+        certificate: Certificate {
+            name: name.into(),
+            hosts,
+            not_after_ms: 1,
+            issuer,
+            stands_in: false,
+            sealed,
+        },
+    }
+}
+
+fn add_service(name: &str, port: u16) -> Change {
+    Change::ServiceAdd { service: Box::new(test_service(name, "web", 100, port)) }
+}
+
+/// Returns the cluster and a node that continues from the same state on another timeline.
+fn diverge() -> (TestStateMachine, TestStateMachine) {
+    let mut cluster = TestStateMachine::with_backends_up();
+    ["ann", "bob", "cy"].into_iter().for_each(|name| _ = cluster.apply_ok(add_user(name)));
+    cluster.assign_owner("web", 1);
+    let mut node = cluster.clone();
+    node.state.index += 1 << 32;
+    (cluster, node)
+}
+
+fn merge(cluster: &mut TestStateMachine, node: &TestStateMachine) -> bool {
+    let (offered, lineage) = (Box::new(node.state.to_saved_state()), cluster.state.lineage.clone());
+    cluster.apply_ok(Change::Merge { node: SENDER, offered, lineage }).changed
+}
+
+fn users(state: &State) -> Vec<(&str, UserRole, &str)> {
+    state.users.iter().map(|u| (u.name.as_str(), u.role, u.password.expose())).collect()
+}
+
+#[test]
+fn newer_state_is_adopted_whole_while_owners_and_health_stay() {
+    let (mut cluster, mut node) = diverge();
+    let receiver =
+        Receiver { name: "ops".into(), shown: "x".into(), sealed: "secret".into(), trouble: String::new() };
+    let revoke =
+        Change::AdminCertificateRevoke { serial: "A".into(), issuer: String::new(), name: String::new() };
+    let (service, backend) = ("web".to_owned(), "be1".to_owned());
+    for change in [
+        add_service("mail", 25),
+        put_certificate("shop"),
+        Change::UserRemove { name: "ann".into() },
+        Change::AlertPut { receiver },
+        Change::NodeDrain { node: SENDER, drained: true },
+        Change::NodeLeave { node: NodeId(3) },
+        Change::NodeJoin { node: test_cluster_member(4, Role::Witness).node },
+        Change::BackendAdmin { service, backend, admin: AdminState::Draining, deadline_ms: Some(60_000) },
+        revoke,
+    ] {
+        node.apply_ok(change);
+    }
+    cluster.set_health("be2", Health::Down);
+    cluster.wall_ms = node.wall_ms + 20_000;
+    assert!(merge(&mut cluster, &node));
+    assert!(cluster.state.differences_to(&node.state.to_saved_state()).is_empty());
+    assert_eq!(cluster.state.history, node.state.history);
+    assert_eq!((cluster.state.leaving[0].node, cluster.state.joining[0].node.id), (NodeId(3), NodeId(4)));
+    assert!(cluster.state.is_revoked("A", "") && cluster.state.user("ann").is_none());
+    assert_eq!(cluster.backend_named("be1").drain.unwrap().deadline_ms, Some(39_980));
+    assert_eq!(
+        (cluster.backend_named("be2").health, cluster.state.groups[0].owner),
+        (Health::Down, Some(NodeId(1)))
+    );
+    assert!(cluster.state.events.iter().any(|e| e.subject == "ann" && e.data.code() == "user_removed"));
+    assert!(cluster.state.conflicts.is_empty() && !merge(&mut cluster, &node));
+    assert!(cluster.state.encode()[0] < formats::NEWEST_REPLICATION_FORMAT, "a downgrade stays possible");
+}
+
+#[test]
+fn older_state_changes_nothing() {
+    let (mut cluster, mut node) = diverge();
+    cluster.apply_ok(put_certificate("shop"));
+    node.set_health("be2", Health::Down);
+    assert!(!merge(&mut cluster, &node));
+}
+
+#[test]
+fn conflict_removes_the_access_that_either_side_removed_also_after_a_restore() {
+    let (mut cluster, mut node) = diverge();
+    let password = Some(PasswordHash::new("new".into()));
+    cluster.apply_ok(Change::UserRemove { name: "ann".into() });
+    cluster.apply_ok(Change::UserSet { name: "cy".into(), role: Some(UserRole::Viewer), password: None });
+    cluster.apply_ok(add_service("mail", 25));
+    node.apply_ok(Change::UserRemove { name: "bob".into() });
+    node.apply_ok(Change::UserSet { name: "cy".into(), role: None, password });
+    node.apply_ok(add_user("dee"));
+    node.apply_ok(put_certificate("shop"));
+    node.apply_ok(add_service("dns", 53));
+    assert!(merge(&mut cluster, &node) && !merge(&mut cluster, &node));
+    assert_eq!(users(&cluster.state), [("cy", UserRole::Viewer, "new")]);
+    assert!(cluster.state.revision > node.state.revision);
+    assert_eq!(State::decode(&cluster.state.encode()).unwrap(), cluster.state);
+
+    let conflict = cluster.state.conflicts[0].clone();
+    let lines: Vec<String> =
+        cluster.state.differences_to(&conflict.state).iter().map(ToString::to_string).collect();
+    for expected in
+        ["+ service \"dns\"", "- service \"mail\"", "+ certificate \"shop\"", "+ user \"dee\": admin"]
+    {
+        assert!(lines.iter().any(|line| line.starts_with(expected)), "{expected}: {lines:?}");
+    }
+    assert!(!lines.concat().contains("secret") && !lines.concat().contains("ann"), "{lines:?}");
+
+    let before = cluster.state.clone();
+    cluster.apply_ok(Change::ConflictRestore { id: conflict.id });
+    assert_eq!(users(&cluster.state), [("cy", UserRole::Viewer, "new"), ("dee", UserRole::Admin, "old")]);
+    assert_eq!(
+        (cluster.state.document(), &cluster.state.certificates),
+        (node.state.document(), &node.state.certificates)
+    );
+    cluster.apply_ok(Change::ConflictRestore { id: conflict.id });
+    assert_eq!((cluster.state.document(), &cluster.state.users), (before.document(), &before.users));
+    cluster.apply_ok(Change::ConflictDiscard { id: conflict.id });
+    assert!(cluster.state.conflicts.is_empty() && !merge(&mut cluster, &node));
+}
+
+#[test]
+fn equal_changes_on_both_sides_are_no_conflict() {
+    let (mut cluster, mut node) = diverge();
+    cluster.apply_ok(add_service("mail", 25));
+    node.apply_ok(add_service("mail", 25));
+    assert!(merge(&mut cluster, &node) && cluster.state.conflicts.is_empty());
+}
+
+#[test]
+fn full_list_of_conflicts_keeps_them_all_and_still_removes_access() {
+    let (mut cluster, node) = diverge();
+    cluster.apply_ok(add_service("mail", 25));
+    for number in 0..=MAX_CONFLICTS {
+        let mut node = TestStateMachine { wall_ms: node.wall_ms + 1_000 * number as u64, ..node.clone() };
+        node.apply_ok(put_certificate(&number.to_string()));
+        if number == MAX_CONFLICTS {
+            node.apply_ok(Change::UserRemove { name: "ann".into() });
+        }
+        assert!(merge(&mut cluster, &node) && !merge(&mut cluster, &node));
+        assert_eq!(cluster.state.lineage.includes(&node.state.lineage), number < MAX_CONFLICTS);
+    }
+    assert!(cluster.state.conflicts.len() == MAX_CONFLICTS && cluster.state.user("ann").is_none());
+}
+
+#[test]
+fn address_moves_to_another_group_only_after_its_owner_has_given_it_up() {
+    let mut cluster = TestStateMachine::new();
+    let mut document =
+        Document { groups: vec![test_vip_group("a", 1), test_vip_group("b", 2)], services: Vec::new() };
+    cluster.apply_document(document.clone());
+    let mut node = cluster.clone();
+    let moved = document.groups[0].vips.remove(0);
+    document.groups[1].vips.push(moved);
+    node.apply_document(document.clone());
+    cluster.assign_owner("a", 1);
+    cluster.assign_owner("b", 2);
+    assert!(merge(&mut cluster, &node) && !merge(&mut cluster, &node));
+    assert!(cluster.state.groups.iter().all(|group| group.addresses().all(|address| address != moved)));
+    cluster.apply_ok(Change::Free { node: NodeId(1), up_to_index: cluster.state.index });
+    assert!(merge(&mut cluster, &node));
+    assert_eq!(cluster.state.document(), document);
+}
+
+#[test]
+fn lineage_of_a_state_from_an_earlier_release_is_derived_from_its_events() {
+    let (mut cluster, _) = diverge();
+    cluster.set_admin_state("be1", AdminState::Disabled);
+    cluster.apply_ok(put_certificate("shop"));
+    let without_lineage = |state: &State| {
+        State::decode(&State { lineage: Default::default(), ..state.clone() }.encode()).unwrap()
+    };
+    assert_eq!(without_lineage(&cluster.state).lineage, cluster.state.lineage);
+
+    // Once those events have expired, the state must not count as older than any other.
+    let older = cluster.state.clone();
+    (0..MAX_EVENTS)
+        .for_each(|n| cluster.set_health("be2", if n % 2 == 0 { Health::Down } else { Health::Up }));
+    assert!(!older.lineage.includes(&without_lineage(&cluster.state).lineage));
+    assert!(older.has_same_settings(&without_lineage(&cluster.state)));
+}
