@@ -33,6 +33,10 @@ pub(super) enum Action {
     SetNodeDrained { node: String, drained: bool },
     /// Applies the configuration of an earlier revision.
     RestoreRevision { revision: u64 },
+    /// Exchanges the active state and the kept state of a conflict.
+    RestoreConflict { id: u64 },
+    /// Deletes the kept state of a conflict.
+    DiscardConflict { id: u64 },
     /// Confirms the configuration change that awaits confirmation.
     ConfirmChange { revision: u64 },
     /// Rolls back the configuration change that awaits confirmation.
@@ -123,6 +127,8 @@ impl Action {
             "drain-node" => Ok(Action::SetNodeDrained { node: text("node")?, drained: true }),
             "enable-node" => Ok(Action::SetNodeDrained { node: text("node")?, drained: false }),
             "restore" => Ok(Action::RestoreRevision { revision: number("which")? }),
+            "restore-conflict" => Ok(Action::RestoreConflict { id: number("which")? }),
+            "discard-conflict" => Ok(Action::DiscardConflict { id: number("which")? }),
             "confirm" => Ok(Action::ConfirmChange { revision: number("which")? }),
             "rollback" => Ok(Action::Rollback { revision: number("which")? }),
             "role" => {
@@ -158,9 +164,11 @@ impl Action {
     /// Returns the lowest role that may perform the action.
     pub(super) fn required_role(&self) -> UserRole {
         match self {
-            Action::SetUserRole { .. } | Action::RemoveUser { .. } | Action::RemoveAlertReceiver { .. } => {
-                UserRole::Admin
-            }
+            Action::SetUserRole { .. }
+            | Action::RemoveUser { .. }
+            | Action::RemoveAlertReceiver { .. }
+            | Action::RestoreConflict { .. }
+            | Action::DiscardConflict { .. } => UserRole::Admin,
             _ => UserRole::Operator,
         }
     }
@@ -186,7 +194,9 @@ impl Action {
                 format!("/machine?{}", encode_query(&[("address", &address.to_string())]))
             }
             Action::SetNodeDrained { node, .. } => format!("/node?{}", encode_query(&[("name", node)])),
-            Action::RestoreRevision { .. } => "/history".to_owned(),
+            Action::RestoreRevision { .. }
+            | Action::RestoreConflict { .. }
+            | Action::DiscardConflict { .. } => "/history".to_owned(),
             Action::SetUserRole { .. } | Action::RemoveUser { .. } => "/users".to_owned(),
             Action::InstallCertificate { .. }
             | Action::OrderCertificate { .. }

@@ -11,7 +11,8 @@ use axum::response::{IntoResponse, Redirect, Response};
 use komainu_proto::admin::{
     AlertRemoveRequest, BackendAddRequest, BackendRemoveRequest, BackendSetAdminRequest,
     BackendSetWeightRequest, CertificateOrderRequest, CertificateRemoveRequest, ConfirmRequest,
-    NodeDrainRequest, RestoreRequest, RollbackRequest, SwitchoverRequest, UserRemoveRequest, UserSetRequest,
+    ConflictDiscardRequest, ConflictRestoreRequest, NodeDrainRequest, RestoreRequest, RollbackRequest,
+    SwitchoverRequest, UserRemoveRequest, UserSetRequest,
 };
 use komainu_proto::domain::{AdminState, UserRole};
 use tonic::Status;
@@ -107,6 +108,11 @@ async fn version_of_previewed_data(site: &ConsoleState, act: &Action) -> Result<
         Action::RemoveAlertReceiver { receiver } => {
             let kept = state.receivers().iter().find(|r| r.name == *receiver);
             Some(text_checksum(kept.map_or("", |kept| &kept.sealed)))
+        }
+        // A restore exchanges the two states, so a form that is sent twice must fail the second time.
+        Action::RestoreConflict { id } | Action::DiscardConflict { id } => {
+            let kept_since = state.conflicts.iter().find(|c| c.id == *id).map_or(0, |c| c.wall_ms);
+            Some(format!("{}-{kept_since}", state.revision))
         }
         _ => None,
     })
@@ -230,6 +236,14 @@ impl Action {
                 let request = CertificateRemoveRequest { name: certificate };
                 call!(site, visitor, certificate_remove, request).await?;
                 return Ok(text);
+            }
+            Action::RestoreConflict { id } => {
+                call!(site, visitor, conflict_restore, ConflictRestoreRequest { id }).await?;
+                return Ok(format!("The state of conflict {id} is active."));
+            }
+            Action::DiscardConflict { id } => {
+                call!(site, visitor, conflict_discard, ConflictDiscardRequest { id }).await?;
+                return Ok(format!("The state of conflict {id} is deleted."));
             }
             Action::RemoveAlertReceiver { receiver } => {
                 let text = format!("The receiver {receiver} is removed.");

@@ -13,6 +13,7 @@ use tonic::Status;
 
 use crate::action::{self, Action};
 use crate::api::call;
+use crate::conflicts;
 use crate::console_state::ConsoleState;
 use crate::find;
 use crate::overview::{backend_traffic_shares, format_percent};
@@ -151,6 +152,8 @@ impl ActionEffect {
                 }
                 .with_dry_run_result(call!(site, visitor, restore, request).await?)
             }
+            Action::RestoreConflict { id } => conflicts::restore_effect(site, visitor, *id).await?,
+            Action::DiscardConflict { id } => conflicts::discard_effect(site, visitor, *id).await?,
             Action::ConfirmChange { revision } => ActionEffect {
                 title: format!("Confirm revision {revision}?"),
                 lines: vec!["The revision stays active and is not rolled back.".to_owned()],

@@ -20,6 +20,7 @@ use tokio_stream::StreamExt;
 use tonic::Status;
 
 use crate::api::call;
+use crate::conflicts::{self, ConflictRow};
 use crate::console_state::ConsoleState;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_time_to_second};
 
@@ -36,6 +37,8 @@ const DIFF_CONTEXT_LINES: usize = 3;
 #[template(path = "history.html")]
 struct HistoryPage {
     layout: PageLayout,
+    conflicts: Vec<ConflictRow>,
+    is_admin: bool,
     entries: Vec<RevisionEntry>,
     events: Vec<EventRow>,
 }
@@ -106,6 +109,8 @@ pub(super) async fn show_page(
     });
     Ok(page::render_html_response(&HistoryPage {
         layout: site.page_layout(&visitor, "history").await,
+        conflicts: conflicts::list_rows(&site, &visitor).await?,
+        is_admin: visitor.role >= domain::UserRole::Admin,
         entries,
         events: events.collect(),
     }))
@@ -126,7 +131,7 @@ pub(super) async fn show_revision(
     let entry = entry.ok_or_else(|| {
         Status::not_found("This revision is no longer stored in the configuration history.")
     })?;
-    let before = state.revision(number.saturating_sub(1)).map(|before| before.revision);
+    let before = state.revision_before(number).map(|before| before.revision);
     let new_text = config_text_for_editor(&site.export_config(&visitor, Some(number)).await?)?;
     let old_text = match before {
         Some(before) => config_text_for_editor(&site.export_config(&visitor, Some(before)).await?)?,
@@ -141,7 +146,7 @@ pub(super) async fn show_revision(
         }
         Some(document)
     };
-    let changed = visible(number.saturating_sub(1))
+    let changed = visible(before.unwrap_or(number.saturating_sub(1)))
         .zip(visible(number))
         .map(|(old, new)| edit::diff_documents(&old, &new));
     let diff = changed.iter().flatten().take(MAX_DIFF_LINES).map(ToString::to_string).collect();
@@ -185,7 +190,7 @@ fn changes_in_revision(state: &ClusterState, revision: u64) -> Option<Vec<edit::
     let new = &state.revision(revision)?.document;
     Some(match revision {
         0 | 1 => edit::diff_documents(&domain::Document::default(), new),
-        _ => edit::diff_documents(&state.revision(revision - 1)?.document, new),
+        _ => edit::diff_documents(&state.revision_before(revision)?.document, new),
     })
 }
 

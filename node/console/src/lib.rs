@@ -39,6 +39,7 @@ mod certificate;
 mod certificates;
 mod check_test;
 mod confirm;
+mod conflicts;
 mod console_state;
 mod document;
 mod edit;

@@ -19,7 +19,7 @@ use crate::pki::CertificateAuthority;
 use crate::{GROUP_NAME, vip};
 
 /// The password of every user.
-const PASSWORD_LINE: &str = "correct horse battery\n";
+pub const PASSWORD_LINE: &str = "correct horse battery\n";
 
 /// Runs CLI commands against one node. It does not borrow the [`Cluster`], so other threads can
 /// stop and start nodes while a command runs.
