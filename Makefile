@@ -28,7 +28,7 @@ ARM64 := aarch64-unknown-linux-gnu
 BUILD_ARM64 := cargo build --package komainu-node --target $(ARM64) --config 'target.$(ARM64).linker="aarch64-linux-gnu-gcc"'
 PLATFORMS ?= debian12,debian13,debian12-arm64,debian13-arm64-16k
 
-.PHONY: help setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim differential fuzz lines clean
+.PHONY: help setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -265,9 +265,13 @@ soak: ## run a cluster under traffic and CPU load for MINUTES (10) and check for
 	$(AS_ROOT) target/release/soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PROFILE),--profile $(PROFILE)) \
 	    $(if $(LANE),--lane $(LANE)) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
 
-sim: setup ## run SEEDS (10000) cluster simulations starting at SEED (1); MUTATE=1 also checks that breaking each safety rule is detected
+sim: setup ## run SEEDS (10000) cluster simulations from SEED (1), and half as many of pairs and diverging histories; MUTATE=1 also checks that breaking each safety rule is detected
 	cargo run --release --package komainu-cluster --features sim --bin sim -- \
 	  --seeds $(SEEDS) --first $(SEED) $(if $(MUTATE),--mutate) $(ARGS)
+
+model: ## check the model of standalone mode with Spin, with and without each rule
+	@deploy/setup.sh model
+	cluster/model/check.sh
 
 differential: setup ## check that the eBPF program and the user-space engine handle CASES (1000000) random frames per hook identically
 	KOMAINU_CASES=$(or $(CASES),1000000) cargo test --workspace --test differential -- --nocapture

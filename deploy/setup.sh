@@ -22,6 +22,7 @@
 #   deploy/setup.sh bench     run the benchmarks, including nftables and HAProxy for comparison
 #   deploy/setup.sh vm-bench  run the comparison with IPVS in a virtual machine
 #   deploy/setup.sh chaos     run the chaos tests, including keepalived for comparison
+#   deploy/setup.sh model     check the model of standalone mode (only Spin and a C compiler)
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -45,7 +46,8 @@ case "${1:-build}" in
     bench) want="build root test bench" ;;
     vm-bench) want="build root test bench vm" ;;
     chaos) want="build root test chaos" ;;
-    *) echo "setup.sh: invalid mode \"$1\": expected one of build, deb, dist, image, demo, docs, lint, test, http, ansible, recipes, clients, service, vm, platforms, appliance, bench, vm-bench, chaos" >&2; exit 2 ;;
+    model) want="model" ;;
+    *) echo "setup.sh: invalid mode \"$1\": expected one of build, deb, dist, image, demo, docs, lint, test, http, ansible, recipes, clients, service, vm, platforms, appliance, bench, vm-bench, chaos, model" >&2; exit 2 ;;
 esac
 
 # Prints the requirements of a group, one per line:
@@ -58,6 +60,11 @@ clang|clang|compiles the eBPF program of the tc and xdp data paths
 /usr/include/linux/bpf.h|linux-libc-dev|kernel headers for the eBPF program
 protoc|protobuf-compiler|compiles the .proto files of Komainu and raft
 /usr/include/google/protobuf/any.proto|libprotobuf-dev|the well-known types that the .proto files import
+TXT
+        ;;
+        model) cat <<'TXT'
+cc|gcc|compiles the verifier that Spin generates
+spin|spin|checks the model of standalone mode
 TXT
         ;;
         lint) cat <<'TXT'
