@@ -18,7 +18,7 @@ module.exports = async ({ alice, traffic }) => {
   await says("The certificate is valid for blog.example");
   await picture(alice, "certificate-effect");
   await open(alice, "Add the certificate");
-  await says("The certificate blog is installed on all nodes.");
+  await says("The certificate blog is installed.");
   check(true, "a certificate is added, and its effect is shown first");
   await open(alice, "blog");
   await picture(alice, "certificate", { fullPage: true });

@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
+
+use super::Certificate;
 use super::change::DiffLine;
 use super::document::{diff_against_active_config, escape_control_chars};
 use super::model::State;
@@ -43,7 +46,7 @@ impl State {
         compare(&mut lines, sides, |state| {
             let certificates = state.certificates.iter();
             certificates
-                .map(|c| (format!("certificate \"{}\"", c.name), (c.hosts.join(", "), &c.sealed)))
+                .map(|c| (format!("certificate \"{}\"", c.name), (describe_certificate(c), &c.sealed)))
                 .collect()
         });
         compare(&mut lines, sides, |state| {
@@ -74,6 +77,12 @@ impl State {
         });
         lines
     }
+}
+
+fn describe_certificate(certificate: &Certificate) -> String {
+    let expiry =
+        i64::try_from(certificate.not_after_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    format!("{} until {}", certificate.hosts.join(", "), expiry.unwrap_or(Timestamp::MAX))
 }
 
 /// Adds a line for each item that differs between the active and the kept state. `items` returns

@@ -32,6 +32,11 @@ pub fn save_last_good_state(data_dir: &Path, copy: &StateCopy) -> io::Result<()>
     write_copy(data_dir, LAST_GOOD_FILE_NAME, copy)
 }
 
+/// Returns whether `data_dir` has the file of a last good state, even an unreadable one.
+pub fn has_last_good_state(data_dir: &Path) -> bool {
+    data_dir.join(LAST_GOOD_FILE_NAME).exists()
+}
+
 /// Returns the last good state, and whether its file exists but is unreadable.
 pub(super) fn read_last_good_state(data_dir: &Path) -> (Option<StateCopy>, bool) {
     let path = data_dir.join(LAST_GOOD_FILE_NAME);

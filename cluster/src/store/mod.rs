@@ -15,7 +15,7 @@ mod sled;
 #[cfg(test)]
 mod tests;
 
-pub use self::copies::save_last_good_state;
+pub use self::copies::{has_last_good_state, save_last_good_state};
 pub use self::interface::{Store, StoreError};
 pub use self::memory::MemoryStore;
 pub use self::release::reject_newer_format;

@@ -279,6 +279,7 @@ fn open_and_verify_store_components(data_dir: &Path, dir: &Path) -> Result<Verif
             damaged(format!("sled: {e}"))
         }
         sled::Error::Io(e) => io_error(data_dir, "failed to open the Raft log", &e),
+        sled::Error::Corruption { .. } => damaged("the Raft log contains corrupt data".to_owned()),
         other => damaged(format!("sled: {other}")),
     })?;
     let db_file = File::open(log_dir.join("db")).map_err(io("failed to open the Raft log"))?;

@@ -212,7 +212,7 @@ impl Action {
                 let request = site.certificate_install_request(visitor, &certificate, &upload)?;
                 call!(site, visitor, certificate_add, request).await?;
                 site.certificate_uploads.remove(&upload);
-                return Ok(format!("The certificate {certificate} is installed on all nodes."));
+                return Ok(format!("The certificate {certificate} is installed."));
             }
             Action::OrderCertificate { certificate, hosts, use_dns_challenge: dns } => {
                 let request = CertificateOrderRequest {

@@ -1,6 +1,6 @@
 //! The console's own TLS certificate, and its TLS settings.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -28,19 +28,23 @@ const SELF_SIGNED_CERT_KEY_FILENAMES: (&str, &str) = ("console.crt", "console.ke
 /// Returns a message for the user if a file cannot be read or written, or if the key does not match
 /// the certificate.
 pub(super) fn load_own(config: &NodeConfig, console: &Console) -> Result<Arc<CertifiedKey>, String> {
-    let own = (
-        config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.0),
-        config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.1),
-    );
-    let (cert_file, key_file) = match &console.certificate_files {
-        Some(files) => files,
-        None => {
-            if !own.0.exists() || !own.1.exists() {
-                generate_self_signed(config, console, &own.0, &own.1)?;
-            }
-            &own
+    if let Some((cert_file, key_file)) = &console.certificate_files {
+        return load(cert_file, key_file);
+    }
+    let cert_file = config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.0);
+    let key_file = config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.1);
+    // A file that is missing or damaged is generated again. One that cannot be read now may be intact.
+    let is_unreadable = |path: &Path| File::open(path).is_err_and(|e| e.kind() != io::ErrorKind::NotFound);
+    match load(&cert_file, &key_file) {
+        Err(_) if !is_unreadable(&cert_file) && !is_unreadable(&key_file) => {
+            generate_self_signed(config, console, &cert_file, &key_file)?;
+            load(&cert_file, &key_file)
         }
-    };
+        result => result,
+    }
+}
+
+fn load(cert_file: &Path, key_file: &Path) -> Result<Arc<CertifiedKey>, String> {
     let pem = |path: &Path, kind| {
         files::read_pem(path, kind).map_err(|error| format!("console: {}: {error}", path.display()))
     };

@@ -81,7 +81,8 @@ pub async fn run_conflict_command(
         return Err(CliError::new("there are no conflicts, so nothing was changed"));
     };
     let id = conflict.id;
-    describe(conflict).lines().for_each(|line| output.print_progress(line));
+    let preview = if args.restore { describe(conflict) } else { describe_origin(conflict) };
+    preview.lines().for_each(|line| output.print_progress(line));
     if confirm::should_prompt(args.yes) {
         let warning = match args.restore {
             true => "this applies the differences above to the whole cluster",
@@ -106,19 +107,25 @@ pub async fn run_conflict_command(
     })
 }
 
-fn describe(conflict: &Conflict) -> String {
+/// Says where a kept state comes from, and which changes were made in it.
+fn describe_origin(conflict: &Conflict) -> String {
     let (id, at) = (conflict.id, clock::format_local_and_utc(conflict.at_unix_ms));
     let mut text = match conflict.reviewed {
         true => format!("Conflict {id}: the state that was active until it was replaced at {at}\n"),
         false => format!("Conflict {id}: the state of {}, kept since {at}\n", conflict.node),
     };
     if !conflict.changes.is_empty() {
-        text.push_str("Changes that only this state has:\n");
+        text.push_str("Changes that were made in this state:\n");
     }
     for change in &conflict.changes {
         let at = clock::format_local_and_utc(change.at_unix_ms);
         let _ = writeln!(text, "  {at}  {}  {}", change.who, change.what);
     }
+    text
+}
+
+fn describe(conflict: &Conflict) -> String {
+    let mut text = describe_origin(conflict);
     text.push_str(match conflict.differences.is_empty() {
         true => "Restoring it would change nothing.\n",
         false => "Restoring it would change:\n",

@@ -64,9 +64,8 @@ pub async fn run_certificate_command(
             }
             let change = client.await_response_with_timeout(admin.certificate_add(request)).await?;
             print_warnings(output, &change.warnings);
-            output.print_json_or_text(&json::to_cli_json(&change), || {
-                format!("certificate {name} is stored on all nodes\n")
-            })
+            output
+                .print_json_or_text(&json::to_cli_json(&change), || format!("certificate {name} is stored\n"))
         }
         CertificateCommand::List => {
             let answer =

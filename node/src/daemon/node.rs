@@ -64,7 +64,9 @@ impl Node {
         choice: Option<DataPathChoice>,
     ) -> Result<Node, FatalDaemonError> {
         let started = Instant::now();
-        let missing = UnavailableListeners::new(store::creator_node_id(&config.data_dir).is_some());
+        let has_run = store::creator_node_id(&config.data_dir).is_some()
+            || store::has_last_good_state(&config.data_dir);
+        let missing = UnavailableListeners::new(has_run);
         let listeners = Listeners::open(config, &missing).await?;
         let of = config.clone();
         let console = missing

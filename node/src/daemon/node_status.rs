@@ -94,7 +94,9 @@ fn not_a_member_warning(view: &ClusterView) -> Option<Warning> {
     let me = &view.node;
     // Skip this warning if a member already has this node's name. The node cannot join then, and
     // the cluster layer reports the name conflict.
+    // A node with a copy of the state is a member already, and waits for the leader's snapshot.
     let waits = view.leader.is_some_and(|l| l != me.id)
+        && view.state_copy.is_none()
         && view.state.members.iter().all(|m| m.node.id != me.id && m.node.name != me.name);
     waits.then(|| Warning::NotAdmitted { command: me.join_command() })
 }

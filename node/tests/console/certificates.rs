@@ -65,7 +65,7 @@ fn certificates_are_added_replaced_and_removed_and_no_page_has_a_key() {
     node.run_cli_ok(&["apply", "-f", "-"], &(node.run_cli_ok(&["export"], "") + SHOP_SERVICE_TOML));
     let listed = alice.get("/certificates");
     listed.assert_contains(&[
-        "installed on all nodes",
+        "is installed.",
         "<td data-name=\"Used by\">shop</td>",
         "no certificate for blog.example",
     ]);

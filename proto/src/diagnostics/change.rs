@@ -276,6 +276,11 @@ catalogue! {
             => reason,
             "the certificate order starts as soon as this problem is fixed";
 
+        /// The change was made on a node in standalone mode, whose peer may have other changes.
+        ChangedInStandaloneMode "changed_in_standalone_mode" Warning [] {}
+            => "this node is in standalone mode, so no other node has the change yet",
+            "if the absent node has newer changes, check `komainu conflict` after it has returned";
+
         /// The uploaded certificate is not valid yet.
         UploadNotYetValid "upload_not_yet_valid" Warning [] { not_before: String }
             => format!("the certificate is not valid before {not_before}, and clients reject it until then");

@@ -326,6 +326,12 @@ catalogue! {
             "Start the other members. The cluster recovers by itself when all of them run. If they are lost for \
              good, run `komainu node force` here. Do not delete this node's data_dir.";
 
+        /// The node is rejoining, and the leader has not sent it the state yet.
+        StateNotReceived "state_not_received" Warning [] { leader: String, revision: u64 }
+            => format!("This node is rejoining, and has not received the cluster state from node {leader} yet. It \
+                        has a copy of revision {revision}."),
+            "If this lasts, allow the cluster port between the nodes, for TCP and UDP and in both directions.";
+
         /// The node's store is damaged, and it has no copy of the state.
         StateLost "state_lost" Critical [] {}
             => "This node's store is damaged, and it has no copy of the cluster state. It does not create an empty \

@@ -113,9 +113,12 @@ fn conflict_removes_the_access_that_either_side_removed_also_after_a_restore() {
     let conflict = cluster.state.conflicts[0].clone();
     let lines: Vec<String> =
         cluster.state.differences_to(&conflict.state).iter().map(ToString::to_string).collect();
-    for expected in
-        ["+ service \"dns\"", "- service \"mail\"", "+ certificate \"shop\"", "+ user \"dee\": admin"]
-    {
+    for expected in [
+        "+ service \"dns\"",
+        "- service \"mail\"",
+        "+ certificate \"shop\": example.com until 1970-",
+        "+ user \"dee\": admin",
+    ] {
         assert!(lines.iter().any(|line| line.starts_with(expected)), "{expected}: {lines:?}");
     }
     assert!(!lines.concat().contains("secret") && !lines.concat().contains("ann"), "{lines:?}");

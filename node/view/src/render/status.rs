@@ -16,6 +16,9 @@ use super::table::Table;
 use super::time::format_duration;
 use crate::build;
 
+/// The warnings of a node that has no cluster state, although it is a member.
+const LACKING_STATE_CODES: [&str; 3] = ["waiting_for_members", "state_not_received", "state_lost"];
+
 /// Formats the status, with the most important information first.
 pub fn format_status(status: &wire::StatusResponse, selection: &ServiceSelection) -> String {
     let mut out = String::new();
@@ -158,6 +161,9 @@ fn format_cluster_totals(status: &wire::StatusResponse) -> String {
     if status.services.is_empty() {
         if !local.is_empty() {
             return groups;
+        }
+        if status.warnings.iter().any(|warning| LACKING_STATE_CODES.contains(&warning.code.as_str())) {
+            return "The services are unknown, because this node does not have the cluster state.".to_owned();
         }
         return "There are no services yet. Create them with `komainu apply -f services.toml`.".to_owned();
     }

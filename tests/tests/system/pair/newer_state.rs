@@ -3,8 +3,9 @@
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status};
 use komainu_lab::standard::HTTP_PORT;
-use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::chaos::store::{revert_to_snapshot, take_snapshot};
+use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, standard_web_cluster_config};
 
@@ -13,6 +14,7 @@ use super::fixture::{
     start_pair_with_users, unstarted_pair, wait_for_standalone_term, wait_for_state, wait_until_served,
 };
 use super::{partition_balancers, wait_for_standalone_mode};
+use crate::console::CONSOLE_PORT;
 
 /// The port of the service that only the newer state has.
 const SHOP_PORT: u16 = 8081;
@@ -32,6 +34,8 @@ fn changes_of_the_survivor_remain_when_the_outdated_node_boots_first() {
     admin.add_service("shop", SHOP_PORT).unwrap();
     admin.add_user("bob").unwrap();
     admin.remove_user("alice").unwrap();
+    let disabled = bed.cluster.cli_expect_success(survivor, &["backend", "disable", "web/be2"]).unwrap();
+    assert!(disabled.stderr.contains("no other node has the change"), "{disabled:?}");
     wait_until_served(&bed, SHOP_PORT);
 
     cut_power(&mut bed);
@@ -118,4 +122,32 @@ fn rejoining_standby_can_be_forced_to_serve_from_its_old_store() {
     let (bed, standby) = kill_owner_while_the_standby_rejoins("safety");
     force_standalone_mode(&bed, &standby);
     wait_until_served(&bed, HTTP_PORT);
+}
+
+/// Regression test: an empty `console.crt` stopped a daemon whose store was damaged too, and a node
+/// that could not receive the state advised admitting it again.
+#[test]
+fn node_with_emptied_files_starts_and_names_the_firewall_that_keeps_it_from_rejoining() {
+    let mut bed = unstarted_pair();
+    let listen = format!("{}:{CONSOLE_PORT}", bed.host("lb2").ipv4_address(SERVICE_SEGMENT));
+    bed.cluster.append_node_config("lb2", &format!("[console]\nlisten = \"{listen}\"\n")).unwrap();
+    bed.form_cluster(standard_web_cluster_config);
+    let data_dir = bed.cluster.lab.dir().join("lb2/data");
+    bed.cluster.kill_daemon_and_monitor("lb2");
+    wait_for_standalone_mode(&bed, "lb1", true);
+    for file in ["console.crt", "store/node", "store/log/db"] {
+        std::fs::OpenOptions::new().write(true).truncate(true).open(data_dir.join(file)).unwrap();
+    }
+    let block_tcp = "table inet t { chain c { type filter hook input priority 0; meta l4proto tcp drop; }; }";
+    load_nftables_rules(bed.host("lb2"), block_tcp).unwrap();
+    bed.cluster.start("lb2").unwrap();
+    let is_waiting = |s: &Status| s.has_warning("state_not_received");
+    bed.cluster.wait_for_status("lb2", "state_not_received", CLUSTER_STATE_WAIT_TIMEOUT, is_waiting).unwrap();
+    let text = bed.cluster.run_cli_on_node("lb2", &["status"]).unwrap().stdout;
+    assert!(!text.contains("node join") && !text.contains("no services yet"), "{text}");
+    assert!(!bed.cluster.status("lb2").unwrap().has_warning("listener_unavailable"), "{text}");
+
+    load_nftables_rules(bed.host("lb2"), "delete table inet t").unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    wait_for_state(&bed, &["web"], &[]);
 }

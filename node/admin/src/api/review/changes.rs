@@ -164,6 +164,9 @@ async fn review_and_commit(
     if affects_certificates {
         outcome.warnings.extend(missing_certificate_warnings(&state));
     }
+    let standalone = state.solo.as_ref().filter(|_| outcome.changed).and_then(|solo| state.member(solo.node));
+    let data = ChangeWarning::ChangedInStandaloneMode {};
+    outcome.warnings.extend(standalone.map(|member| FieldWarning::new("node", &member.node.name, data)));
     Ok(outcome)
 }
 

@@ -181,11 +181,15 @@ fn service_warnings(view: &ClusterView) -> Vec<Warning> {
 /// its store and no cluster has admitted it again.
 pub(super) fn cluster_not_formed_warning(view: &ClusterView) -> Option<Warning> {
     let nodes = view.members.len() as u64;
+    if let Some(copy) = &view.state_copy {
+        let revision = copy.revision;
+        return Some(match view.leader {
+            Some(leader) => Warning::StateNotReceived { leader: node_name(view, leader), revision },
+            None => Warning::WaitingForMembers { revision },
+        });
+    }
     if !view.state.members.is_empty() || view.leader.is_some() {
         return None;
-    }
-    if let Some(copy) = &view.state_copy {
-        return Some(Warning::WaitingForMembers { revision: copy.revision });
     }
     if view.has_lost_state || nodes < 2 {
         return view.has_lost_state.then_some(Warning::StateLost {});
