@@ -54,6 +54,8 @@ pub enum SafetyRule {
     VoterTiming,
     /// A node ignores a grant that is older than its knowledge of the leader's election.
     FreshGrant,
+    /// After a stall, the only voter announces itself and listens before it leads again.
+    ListenAfterStall,
 
     // The remaining rules concern standalone mode and lost stores.
     /// A node enters standalone mode only after a probe has found no other host on its VIPs.
@@ -94,7 +96,7 @@ pub enum SafetyRule {
 
 impl SafetyRule {
     /// All rules.
-    pub const ALL: [SafetyRule; 36] = [
+    pub const ALL: [SafetyRule; 37] = [
         SafetyRule::QuorumLease,
         SafetyRule::Promise,
         SafetyRule::StartWait,
@@ -114,6 +116,7 @@ impl SafetyRule {
         SafetyRule::ReadyOwner,
         SafetyRule::VoterTiming,
         SafetyRule::FreshGrant,
+        SafetyRule::ListenAfterStall,
         SafetyRule::ProbeFirst,
         SafetyRule::TimelineParity,
         SafetyRule::YieldToHigher,

@@ -3,7 +3,7 @@
 //! Raft assumes that no disk forgets. A node that was restored from a backup can be a quorum again,
 //! alone or with another restored node. It then uses log indexes, terms and timeline numbers a second
 //! time. Raft would mix the two logs without noticing, so each heartbeat carries a digest of the
-//! sender's applied history. Nodes that have diverged exchange no Raft messages. The one that does
+//! sender's applied history. Nodes that have diverged exchange no Raft messages. The node that does
 //! not lead rejoins, and offers its state ([`super::state_copies`]).
 
 use std::collections::BTreeSet;

@@ -107,6 +107,11 @@ impl RaftStateMachine {
         core.update_cluster_state_timers(Some(now.unix_time_ms));
         core.update_lease_state_machine(true);
         core.run_until_idle();
+        // A snapshot without later entries has not been reported yet.
+        let is_reported = core.replica.outputs.iter().any(|output| matches!(output, Output::StateChanged));
+        if !is_reported && !core.is_store_empty() {
+            core.replica.outputs.push_back(Output::StateChanged);
+        }
         Ok(core)
     }
 }

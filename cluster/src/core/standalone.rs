@@ -293,7 +293,7 @@ fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseStateMachine, peer: 
 
 /// Returns whether the peer's process is known to have exited recently. Even a restarted peer
 /// cannot own a VIP group yet. It needs this node's acknowledgements until [`PEER_BOOT_TIMEOUT`]
-/// has passed. That does not hold while this node is no voter, because the peer then needs nobody.
+/// has passed. This applies only while this node is a voter, because otherwise the peer is a quorum.
 fn peer_has_exited(replica: &Replica, lease_core: &LeaseStateMachine, peer: RaftId) -> bool {
     let (node, validity) = (peer.node(), pair::death_notice_validity(&replica.config.timing));
     replica.is_voter()

@@ -84,6 +84,8 @@ pub struct LeaseStateMachine {
     rejected_peers: RejectedPeers,
     log_divergence_tracker: LogDivergenceTracker,
     rivals: Rivals,
+    /// After a stall, this node does not campaign before this time.
+    listens_until: Instant,
     /// The highest term that this node has used or heard of, on any timeline.
     highest_known_term: u64,
     /// The log index of tables that were installed for a retired store, while the data path still
@@ -133,6 +135,7 @@ impl LeaseStateMachine {
             rejected_peers: RejectedPeers::default(),
             log_divergence_tracker: LogDivergenceTracker::default(),
             rivals: Rivals::default(),
+            listens_until: Instant::default(),
             highest_known_term: term,
             retired_tables_log_index: None,
             identity_conflicts: IdentityConflicts::default(),
@@ -583,7 +586,7 @@ impl LeaseStateMachine {
     }
 
     /// Records that the first write of a new log history (timeline) has been submitted, or that this
-    /// node has restarted in standalone mode.
+    /// node has restarted or stalled in standalone mode.
     ///
     /// Safety (clean stop): from now on, this node may restart as the only voter. Its peer must
     /// therefore not take a shutdown for a clean stop.
@@ -655,8 +658,11 @@ impl LeaseStateMachine {
 
     /// Returns the earliest time at which [`LeaseStateMachine::may_vote`] can be true.
     pub fn no_vote_period_ends_at(&self) -> Instant {
-        let ends_at =
-            self.follower_state.may_vote_at(self.timing.min_election_timeout).max(self.lease_expires_at());
+        let ends_at = self
+            .follower_state
+            .may_vote_at(self.timing.min_election_timeout)
+            .max(self.lease_expires_at())
+            .max(self.listens_until);
         match self.is_only_node() || SafetyRule::StartWait.is_disabled() {
             true => ends_at,
             false => ends_at.max(self.peer_timings.longer_leases_end_at()),
@@ -1646,14 +1652,27 @@ impl LeaseStateMachine {
     pub(super) fn advance_clock(&mut self, now: Instant) {
         let before = self.now;
         self.now = before.max(now);
-        // The only voter renews its lease without any acknowledgement. After a stall, it must first
-        // read its heartbeats, because a node that was rejoining may have taken over meanwhile.
+        if now.duration_since(before) >= self.timing.min_election_timeout {
+            self.handle_stall(before);
+        }
+    }
+
+    /// Makes the only voter step down after a stall that began at `since`, if a peer may have taken
+    /// over meanwhile. That voter would otherwise renew its lease without any acknowledgement.
+    ///
+    /// Safety (stall rule): the node does not campaign for the minimum election timeout. In that time
+    /// it reads its peer's heartbeats. If it cannot hear the peer, the peer finds a rival and stops.
+    fn handle_stall(&mut self, since: Instant) {
         let timeout = self.timing.min_election_timeout;
-        if now.duration_since(before) >= timeout
+        let is_standalone = self.log_divergence_tracker.own_log_history_id != 0;
+        let may_take_over = |peer: &Peer| peer.is_alive(since, timeout) || is_standalone && peer.is_permanent;
+        if self.is_leading()
             && self.voters.len() == 1
-            && self.peers.iter().any(|p| p.is_alive(before, timeout))
+            && self.peers.iter().any(may_take_over)
+            && !SafetyRule::ListenAfterStall.is_disabled()
         {
-            self.stop_leading();
+            self.begin_standalone_log_history();
+            self.listens_until = self.now.saturating_add(timeout);
         }
     }
 

@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A handle to the thread.
 pub(super) struct LastGoodStateWriter {
     queue: Sender<StateCopy>,
-    /// Lets a newer state replace the one that is still queued.
+    /// A second receiver, which removes a queued state when a newer state arrives.
     queued: Receiver<StateCopy>,
     thread: JoinHandle<()>,
 }

@@ -17,7 +17,8 @@ pub(super) fn scenario_for(rule: SafetyRule) -> Option<Scenario> {
     match rule {
         SafetyRule::GrantWithinLease => Some(partition_leader_together_with_an_owner),
         SafetyRule::VoterTiming => Some(isolate_leader_that_is_slower_than_its_voters),
-        _ => None,
+        SafetyRule::FreshGrant => Some(halt_an_owner_during_an_election),
+        _ => super::history::scenario_for(rule),
     }
 }
 
@@ -50,4 +51,28 @@ fn isolate_leader_that_is_slower_than_its_voters(seed: u64) -> Result<(), String
     w.run_for(5_000 * MS)?;
     cut_links(&mut w, &[leader], &voters);
     w.run_for(500 * MS)
+}
+
+/// The leader fails, and an owner is halted just before the next leader's first heartbeats arrive.
+/// The seed selects the moment.
+fn halt_an_owner_during_an_election(seed: u64) -> Result<(), String> {
+    let roles = [Role::Balancer, Role::Balancer, Role::Balancer, Role::Witness, Role::Witness];
+    for card_queue in [8, 16, 32] {
+        let mut w = form_cluster(seed, &roles, 3)?;
+        let leader = w.leader().ok_or("no leader")?;
+        let mut owners = (1..=3).filter_map(|group| w.group_owner(GroupId(group)));
+        let owner = owners.find(|owner| *owner != leader).ok_or("only the leader owns groups")?;
+        w.power_off(leader);
+        w.run_for((80 + seed % 10 * 10) * MS)?;
+        w.suspend_machine(owner, 600 * MS, card_queue);
+        w.run_for(900 * MS)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn halted_owner_ignores_the_grant_that_waited_in_its_queue() {
+    let run = || (1..=10).try_for_each(halt_an_owner_during_an_election);
+    assert_eq!(run(), Ok(()));
+    assert!(SafetyRule::FreshGrant.run_while_disabled(run).is_err());
 }

@@ -579,7 +579,9 @@ fn state_copy(user: &str) -> StateCopy {
     let (name, password) = (user.to_owned(), PasswordHash::new(user.to_owned()));
     let add = Change::UserAdd { name, role: komainu_proto::domain::UserRole::Admin, password };
     let mut state = State::default();
-    state.apply(1, &Command { who: user.to_owned(), ..Command::from_leader(0, add) }).expect("applies");
+    state
+        .apply(1, &Command { who: user.to_owned(), ..Command::from_leader(user.as_bytes()[0].into(), add) })
+        .expect("applies");
     StateCopy { cluster_id: 7, state: state.into() }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn load_own(config: &NodeConfig, console: &Console) -> Result<Arc<Cer
     }
     let cert_file = config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.0);
     let key_file = config.data_dir.join(SELF_SIGNED_CERT_KEY_FILENAMES.1);
-    // A file that is missing or damaged is generated again. One that cannot be read now may be intact.
+    // A file that is missing or damaged is generated again. An unreadable file may be intact.
     let is_unreadable = |path: &Path| File::open(path).is_err_and(|e| e.kind() != io::ErrorKind::NotFound);
     match load(&cert_file, &key_file) {
         Err(_) if !is_unreadable(&cert_file) && !is_unreadable(&key_file) => {

@@ -20,7 +20,7 @@ pub(super) struct ConflictRow {
     pub(super) origin: String,
     /// The changes that only this state has.
     pub(super) changes: Vec<String>,
-    /// What restoring the state would change.
+    /// The differences from the active state.
     pub(super) differences: Vec<String>,
 }
 

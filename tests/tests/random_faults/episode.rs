@@ -43,7 +43,7 @@ pub struct EpisodeRunner {
     journal: File,
 }
 
-/// What happened in an episode.
+/// The results of an episode.
 #[derive(Debug, Default)]
 pub struct EpisodeSummary {
     faults: usize,

@@ -42,7 +42,7 @@ pub enum Shutdown {
     PowerLoss,
 }
 
-/// What happens to a store while its node is down.
+/// A fault of a store whose node is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreFault {
     Corrupted,

@@ -20,7 +20,7 @@ type NodeState = (BTreeSet<String>, Vec<Conflict>);
 pub struct StoreGuard {
     /// The node whose store will fail.
     faulty_node: NodeName,
-    /// What each of the other nodes reported just before it was last halted.
+    /// The report of each other node from just before it was last halted.
     states_before_halt: BTreeMap<NodeName, Option<NodeState>>,
 }
 

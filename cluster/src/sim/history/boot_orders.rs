@@ -1,7 +1,7 @@
 //! Boots a cluster in every order, with each store in every condition.
 
 use super::HistoryAction::*;
-use super::scenarios::{BOOT_GAP_MS, change, form, heal, step};
+use super::schedules::{BOOT_GAP_MS, change, form, heal, step};
 use crate::pair::TwoNodePartitionPolicy::{self, Availability, Safety};
 
 #[derive(Clone, Copy, Debug, PartialEq)]

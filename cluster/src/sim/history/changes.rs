@@ -202,7 +202,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::super::HistoryAction::Isolate;
-    use super::super::scenarios::{change, form, heal, step};
+    use super::super::schedules::{change, form, heal, step};
     use super::*;
     use crate::pair::TwoNodePartitionPolicy::Availability;
     use crate::state::Command;

@@ -12,7 +12,9 @@ mod plan;
 mod run;
 #[cfg(test)]
 mod scenarios;
+mod schedules;
 
 pub use ledger::Ledger;
 pub use plan::{FIRST_HISTORY_SEED, HistoryAction};
 pub(super) use run::{finish, perform};
+pub(super) use schedules::scenario_for;

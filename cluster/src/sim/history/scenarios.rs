@@ -1,62 +1,14 @@
 //! One fixed schedule for each way in which a cluster once lost changes or had two owners.
 
-use std::sync::Arc;
-
-use komainu_proto::domain::{GroupId, Role};
-
-use super::HistoryAction::{self, *};
-use super::run::{check_takeover, force, heal_and_check};
-use super::{FIRST_HISTORY_SEED, changes, perform};
-use crate::pair::TwoNodePartitionPolicy::{self, Availability, Safety};
+use super::FIRST_HISTORY_SEED;
+use super::HistoryAction::*;
+use super::run::{check_takeover, force};
+use super::schedules::{self, BOOT_GAP_MS, Outcome, change, form, heal, step};
+use crate::pair::TwoNodePartitionPolicy::Availability;
 use crate::rules::SafetyRule;
+use crate::sim::faults;
 use crate::sim::time::MS;
-use crate::sim::{World, faults};
-use crate::state::{Change, State};
-use crate::timing::Timing;
-
-const GROUP: GroupId = GroupId(1);
-/// A node of a pair that boots this much earlier than its peer continues alone, in ms.
-pub(super) const BOOT_GAP_MS: u64 = 6_000;
-
-type Outcome = Result<(), String>;
-
-/// Forms a pair with this policy, or a pair with a witness. Every disk has a backup.
-pub(super) fn form(seed: u64, policy: Option<TwoNodePartitionPolicy>) -> Result<World, String> {
-    let roles = [Role::Balancer, Role::Balancer, Role::Witness];
-    let mut w = World::new(seed, &roles[..if policy.is_some() { 2 } else { 3 }], Timing::default());
-    w.encode_heartbeats = false;
-    policy.inspect(|policy| w.configure_pair(*policy));
-    (1..=w.machines.len() as u64).try_for_each(|node| w.start_node(node))?;
-    w.run_for(600 * MS)?;
-    w.submit_config_change(w.leader().ok_or("no leader")?, 1)?;
-    w.run_for(100 * MS)?;
-    w.begin_history_run()?;
-    Ok(w)
-}
-
-/// Performs an action, and then waits for `ms`.
-pub(super) fn step(w: &mut World, action: HistoryAction, ms: u64) -> Outcome {
-    perform(w, &action)?;
-    w.run_for(ms * MS)?;
-    w.note_saved_markers();
-    Ok(())
-}
-
-/// Has `node`, which must lead, add a service and remove the user `removed`.
-pub(super) fn change(w: &mut World, node: u64, removed: &str) -> Outcome {
-    w.node_process(node).filter(|p| p.raft_core.is_leader()).ok_or(format!("n{node} does not lead"))?;
-    w.submit_marked_change(node, |_, number| Some(Change::ServiceAdd { service: changes::service(number) }))?;
-    w.submit_marked_change(node, |_, _| Some(Change::UserRemove { name: removed.to_owned() }))?;
-    w.run_for(100 * MS)?;
-    w.note_saved_markers();
-    Ok(())
-}
-
-pub(super) fn heal(w: &mut World) -> Result<Arc<State>, String> {
-    heal_and_check(w)
-        .map_err(|violation| violation.to_string())?
-        .ok_or("every copy of the state is gone".to_owned())
-}
+use crate::state::Change;
 
 /// Asserts that `scenario` passes for both nodes, and fails for one of them without each of `rules`.
 fn assert_needs(rules: &[SafetyRule], scenario: fn(u64) -> Outcome) {
@@ -81,20 +33,9 @@ fn changes_of_a_survivor_outlast_an_outdated_node_that_boots_first() {
     });
 }
 
-/// The restored node starts a timeline with the number that it had used before.
 #[test]
 fn newer_state_outlasts_a_restored_node_that_boots_first() {
-    assert_needs(&[SafetyRule::DetectDivergence], |restored| {
-        let mut w = form(1, Some(Availability))?;
-        step(&mut w, Stop { node: 3 - restored, restarts: false, is_isolated: false }, 300)?;
-        step(&mut w, BackUp { node: restored }, 0)?;
-        step(&mut w, Start { node: 3 - restored }, 1_000)?;
-        change(&mut w, restored, "ann")?;
-        step(&mut w, PowerOffAll, 0)?;
-        step(&mut w, Revert { node: restored }, 0)?;
-        step(&mut w, Start { node: restored }, BOOT_GAP_MS)?;
-        heal(&mut w).map(drop)
-    });
+    assert_needs(&[SafetyRule::DetectDivergence], schedules::boot_a_restored_node_first);
 }
 
 #[test]
@@ -137,21 +78,9 @@ fn rejoining_node_takes_over_although_the_replacement_of_its_store_never_arrives
     });
 }
 
-/// The heartbeat thread yields while the write of the node's own timeline is pending, and the Raft
-/// thread sees the write first.
 #[test]
 fn node_that_has_yielded_does_not_activate_its_pending_timeline() {
-    assert_needs(&[SafetyRule::YieldIsFinal], |slow| {
-        let mut w = form(1, Some(Availability))?;
-        step(&mut w, StallDisk { node: slow, duration: 700 * MS }, 0)?;
-        step(&mut w, Isolate { node: slow, one_way: false }, 500)?;
-        step(&mut w, StallRaftThread { node: slow, duration: 400 * MS }, 0)?;
-        step(&mut w, Heal, 1_000)?;
-        let is_unchanged =
-            w.machines[&(3 - slow)].hooks.runs.len() <= 1 && w.group_owner(GROUP) == Some(3 - slow);
-        heal(&mut w)?;
-        is_unchanged.then_some(()).ok_or("both nodes have yielded".to_owned())
-    });
+    assert_needs(&[SafetyRule::YieldIsFinal], schedules::yield_during_a_slow_write);
 }
 
 #[test]
@@ -168,38 +97,23 @@ fn damaged_stores_never_found_an_empty_cluster_and_recover_from_the_last_good_st
 
 #[test]
 fn stop_during_a_pending_switch_to_standalone_mode_is_not_clean() {
-    assert_needs(&[SafetyRule::NoCleanStopWhileStarting], |slow| {
-        let mut w = form(1, Some(Safety))?;
-        step(&mut w, Stop { node: 3 - slow, restarts: false, is_isolated: false }, 0)
-            .and_then(|()| heal(&mut w))?;
-        let stopping = &w.node_process(3 - slow).ok_or("not running")?.lease_core;
-        stopping.lock().set_stepping_down(true);
-        w.run_for(1_500 * MS)?;
-        step(&mut w, StallDisk { node: slow, duration: 20_000 * MS }, 0)?;
-        step(&mut w, Stop { node: 3 - slow, restarts: true, is_isolated: false }, 500)?;
-        // The hanging write reaches the disk after all.
-        let writes = w.node_process(slow).ok_or("not running")?.pending_writes.clone();
-        let mut disk = w.machine(slow).disk.clone();
-        writes.iter().for_each(|(write, _)| crate::store::Store::write(&mut disk, write).unwrap());
-        step(&mut w, Stop { node: slow, restarts: false, is_isolated: true }, 0)?;
-        (w.machine(slow).disk, w.machine(slow).disk_stalled_until) = (disk, 0);
-        step(&mut w, Start { node: slow }, 2_000)?;
-        heal(&mut w).map(drop)
-    });
+    assert_needs(&[SafetyRule::NoCleanStopWhileStarting], schedules::stop_during_a_slow_write);
 }
 
 #[test]
 fn node_that_hears_a_deaf_owner_does_not_serve_beside_it() {
-    assert_needs(&[SafetyRule::DeferToDeafPeer], |deaf| {
-        let mut w = form(1, Some(Availability))?;
-        w.power_off(deaf);
-        w.run_for(500 * MS)?;
-        step(&mut w, Isolate { node: deaf, one_way: true }, 0)?;
-        step(&mut w, Start { node: deaf }, BOOT_GAP_MS)?;
-        step(&mut w, Stop { node: 3 - deaf, restarts: true, is_isolated: false }, 2_000)?;
-        w.group_owner(GROUP).ok_or("no node serves")?;
-        heal(&mut w).map(drop)
-    });
+    assert_needs(&[SafetyRule::DeferToDeafPeer], schedules::boot_a_deaf_node);
+}
+
+#[test]
+fn node_whose_probe_finds_the_owner_does_not_take_over() {
+    assert_needs(&[SafetyRule::ProbeFirst], schedules::boot_without_heartbeats);
+}
+
+/// Regression test: the peer took over during the stall, and the deaf node then resumed at once.
+#[test]
+fn deaf_owner_that_has_stalled_gives_its_peer_time_to_stop() {
+    assert_needs(&[SafetyRule::ListenAfterStall], schedules::stall_a_deaf_owner);
 }
 
 #[test]
