@@ -13,6 +13,7 @@ use crate::sim::World;
 use crate::sim::rare_faults::Scenario;
 use crate::sim::time::MS;
 use crate::state::{Change, State};
+use crate::store::Store;
 use crate::timing::Timing;
 
 const GROUP: GroupId = GroupId(1);
@@ -123,7 +124,7 @@ pub(super) fn stop_during_a_slow_write(slow: u64) -> Outcome {
     // The hanging write reaches the disk after all.
     let writes = w.node_process(slow).ok_or("not running")?.pending_writes.clone();
     let mut disk = w.machine(slow).disk.clone();
-    writes.iter().for_each(|(write, _)| crate::store::Store::write(&mut disk, write).unwrap());
+    writes.iter().try_for_each(|(write, _)| disk.write(write)).map_err(|error| error.to_string())?;
     step(&mut w, Stop { node: slow, restarts: false, is_isolated: true }, 0)?;
     (w.machine(slow).disk, w.machine(slow).disk_stalled_until) = (disk, 0);
     step(&mut w, Start { node: slow }, 2_000)?;
