@@ -1666,8 +1666,8 @@ impl LeaseStateMachine {
         let timeout = self.timing.min_election_timeout;
         let is_standalone = self.log_divergence_tracker.own_log_history_id != 0;
         let may_take_over = |peer: &Peer| peer.is_alive(since, timeout) || is_standalone && peer.is_permanent;
-        if self.is_leading()
-            && self.voters.len() == 1
+        // The Raft thread may have resumed first, so this node may have stopped leading already.
+        if self.voters == [self.local_node.raft_id]
             && self.peers.iter().any(may_take_over)
             && !SafetyRule::ListenAfterStall.is_disabled()
         {

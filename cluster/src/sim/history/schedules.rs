@@ -145,6 +145,10 @@ pub(super) fn boot_a_deaf_node(deaf: u64) -> Outcome {
 
 /// An owner that receives nothing stalls for so long that its peer takes over.
 pub(super) fn stall_a_deaf_owner(deaf: u64) -> Outcome {
+    [false, true].into_iter().try_for_each(|raft_resumes_first| stall_and_resume(deaf, raft_resumes_first))
+}
+
+fn stall_and_resume(deaf: u64, raft_resumes_first: bool) -> Outcome {
     let mut w = form(1, Some(Availability))?;
     step(&mut w, Isolate { node: deaf, one_way: true }, 1_000)?;
     let expect_owner = |w: &World, node: u64| {
@@ -152,8 +156,12 @@ pub(super) fn stall_a_deaf_owner(deaf: u64) -> Outcome {
     };
     expect_owner(&w, deaf)?;
     w.freeze_process(deaf, 800 * MS);
-    w.run_for(700 * MS)?;
+    w.run_for(799 * MS)?;
     expect_owner(&w, 3 - deaf)?;
+    if raft_resumes_first {
+        w.machine(deaf).paused_until = w.now;
+        w.run_raft_timers(deaf);
+    }
     let both_serve = |w: &World| w.machines.values().all(|m| m.valid_lease_epoch(GROUP, w.now).is_some());
     if w.run_until(w.now + 2_000 * MS, both_serve)? {
         return Err(format!("n{deaf} serves beside its peer"));
