@@ -32,10 +32,17 @@ pub struct HookHistory {
 impl World {
     /// Runs the hooks that are due on a node whose outputs have all been executed.
     pub(super) fn run_and_check_hooks(&mut self, node: u64) -> Result<(), String> {
-        while let Some((group, change)) =
-            self.node_process(node).and_then(|p| p.lease_core.lock().poll_tenure_change())
-        {
-            self.run_hook(node, group, change)?;
+        while let Some(p) = self.node_process(node) {
+            // Taking the lock can run an interleaved heartbeat. Its outputs come before its hooks.
+            let mut lease_core = p.lease_core.lock();
+            let output = lease_core.poll_output();
+            let change = if output.is_none() { lease_core.poll_tenure_change() } else { None };
+            drop(lease_core);
+            match (output, change) {
+                (Some(output), _) => self.process_lease_output(node, output)?,
+                (None, Some((group, change))) => self.run_hook(node, group, change)?,
+                (None, None) => break,
+            }
         }
         let World { machines, owners_by_epoch, now, invariant_checker, .. } = self;
         let machine = machines.get_mut(&node).expect("the node exists in the simulation");

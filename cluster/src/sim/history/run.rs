@@ -184,19 +184,32 @@ pub(in crate::sim) fn finish(w: &mut World) -> Result<(), Violation> {
     heal_and_check(w).map(drop)
 }
 
+/// New disks may have founded a second cluster. Unless that cluster has a majority of the nodes, an
+/// operator follows the advice of the warning, and renames the store of a node.
+fn resolve_foreign_cluster(w: &mut World) -> Result<(), String> {
+    let clusters = |w: &World| -> Vec<(u64, u64)> {
+        let running = w.machines.keys().filter_map(|node| Some((*node, w.node_process(*node)?)));
+        running
+            .map(|(node, p)| (node, p.raft_core.cluster_id()))
+            .filter(|(_, cluster)| *cluster != 0)
+            .collect()
+    };
+    if let [(node, first), (_, second)] = clusters(w)[..]
+        && first != second
+    {
+        w.run_for(100 * MS)?;
+        w.kill_node(node);
+        w.machine(node).disk.simulate_damage();
+        record_forgotten_writes(w);
+        w.start_node(node)?;
+    }
+    Ok(())
+}
+
 /// Ends all faults and checks the ledger. Returns the final state, or `None` if every copy is gone.
 pub(super) fn heal_and_check(w: &mut World) -> Result<Option<Arc<State>>, Violation> {
     stop_faults(w)?;
-    // Two new disks may have founded a cluster before one of them was reverted. An operator then
-    // follows the advice of the warning.
-    let cluster_of = |node: u64| w.node_process(node).map_or(0, |p| p.raft_core.cluster_id());
-    if w.machines.len() == 2 && cluster_of(1) != cluster_of(2) && cluster_of(1) != 0 && cluster_of(2) != 0 {
-        w.run_for(100 * MS)?;
-        w.kill_node(1);
-        w.machine(1).disk.simulate_damage();
-        record_forgotten_writes(w);
-        w.start_node(1)?;
-    }
+    resolve_foreign_cluster(w)?;
     let stalls = w.machines.values().map(|m| m.raft_stalled_until);
     let deadline = stalls.fold(w.disks_idle_at(), SimTime::max) + MAX_RECOVERY_TIME;
     // Offers follow the rejoining, so the state must also have stopped changing.
