@@ -47,6 +47,9 @@ pub struct FlowSyncStateMachine {
     /// that epoch. The map stays small: it holds only the groups that a peer currently sends or
     /// that this node has owned.
     newest_ownership_epochs: BTreeMap<GroupId, (u64, NodeId)>,
+    /// The highest epoch under which any peer has sent each group. A peer that has lost its lease
+    /// withdraws its entries in `newest_ownership_epochs`, but not these.
+    highest_ownership_epochs: BTreeMap<GroupId, u64>,
     /// For each group, the newest epoch under which a full sync completed.
     groups_with_synced_flows: BTreeMap<GroupId, u64>,
 }
@@ -83,6 +86,9 @@ pub struct OutgoingDatagram {
     /// The plaintext payload.
     pub plaintext: Vec<u8>,
 }
+
+/// The number of groups whose highest epoch a node remembers. It exceeds the limit for a cluster.
+const MAX_REMEMBERED_GROUPS: usize = 1024;
 
 /// A request for a batch of flows from the flow table, as part of a full sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,6 +167,7 @@ impl FlowSyncStateMachine {
             next_full_sync_tag: 1,
             removed_peers_max_sync_generation: 0,
             newest_ownership_epochs: BTreeMap::new(),
+            highest_ownership_epochs: BTreeMap::new(),
             groups_with_synced_flows: BTreeMap::new(),
         }
     }
@@ -366,6 +373,12 @@ impl FlowSyncStateMachine {
                     if owned.ownership_epoch > newest.0 {
                         *newest = (owned.ownership_epoch, peer);
                     }
+                    let highest = self.highest_ownership_epochs.entry(owned.group).or_default();
+                    *highest = owned.ownership_epoch.max(*highest);
+                }
+                // Group IDs only grow, so the lowest ones most likely belong to removed groups.
+                while self.highest_ownership_epochs.len() > MAX_REMEMBERED_GROUPS {
+                    self.highest_ownership_epochs.pop_first();
                 }
             }
             let is_stale = |o: &&GroupOwnership| {
@@ -384,7 +397,10 @@ impl FlowSyncStateMachine {
             if data.completes_full_sync {
                 // Do not remove stale flows of `all_active` groups: some of their flows come from
                 // other balancers, and they expire on their own.
-                let groups = scope.iter().map(|o| o.group).filter(|g| !stale.contains(g) && !all_forward(g));
+                // A former owner that resumes after a pause lacks the flows of its successors.
+                let highest = &self.highest_ownership_epochs;
+                let current = scope.iter().filter(|o| highest.get(&o.group) <= Some(&o.ownership_epoch));
+                let groups = current.map(|o| o.group).filter(|g| !stale.contains(g) && !all_forward(g));
                 steps.push(FlowTableUpdateStep::RemoveStaleFlows(groups.collect()));
                 link.groups_finishing_full_sync =
                     scope.iter().filter(|o| !stale.contains(&o.group)).copied().collect();
