@@ -93,6 +93,12 @@ impl SelfHealth {
         self.can_serve() && self.gateway_reachable != Some(false)
     }
 
+    /// Returns whether the node is eligible and fails no readiness check.
+    pub fn is_ready_for_every_group(&self) -> bool {
+        let fails_a_check = |r: &Readiness| r.unready_groups.values().any(|group| group.failing_services > 0);
+        self.is_eligible() && !self.readiness.as_deref().is_some_and(fails_a_check)
+    }
+
     /// Returns whether the node can serve its groups: its links are up and it forwards. Its gateway
     /// may be unreachable.
     pub fn can_serve(&self) -> bool {

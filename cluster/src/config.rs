@@ -1,11 +1,12 @@
 //! The startup configuration that the consensus core and the lease core share.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use komainu_proto::domain::NodeId;
 
 use crate::api::NodeIdentity;
-use crate::pair::TwoNodePartitionPolicy;
+use crate::pair::{NoQuorumPolicy, TwoNodePartitionPolicy};
 use crate::timing::Timing;
 
 /// The startup configuration of a node. All other settings come from the node's Raft store on disk.
@@ -29,6 +30,10 @@ pub struct Config {
     pub raft_id_random_part: u64,
     /// How a pair without a witness behaves when the two balancers lose contact.
     pub two_node_partition_policy: TwoNodePartitionPolicy,
+    /// What this node does without a quorum in a larger cluster.
+    pub no_quorum_policy: NoQuorumPolicy,
+    /// This is [`Timing::absence_timeout`], except in the simulator, which shortens it.
+    pub absence_timeout: Duration,
 }
 
 /// Another node, as listed in the node file.

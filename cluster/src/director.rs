@@ -40,9 +40,11 @@ use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, NodeId, Role};
 
+use crate::core::votes_can_move;
 use crate::flapping::FlapDamping;
 use crate::handover::{HandoverReason, PendingHandovers};
-use crate::lease::{GroupOwnership, LeaseStateMachine};
+use crate::lease::{GroupOwnership, LeaseStateMachine, VoteObstacle};
+use crate::rules::SafetyRule;
 use crate::state::{Change, GroupState, State};
 use crate::time::Instant;
 
@@ -52,6 +54,7 @@ mod reason;
 mod selection;
 
 use self::choice::{choose_owner, choose_synced_standby, groups_per_node};
+use self::eligibility::reaches_ready_balancer;
 use self::selection::ReadinessBasedOwnerSelector;
 
 /// The delay before leadership moves to the node that owns all groups. During the delay, ownership
@@ -150,6 +153,14 @@ impl OwnershipDirector {
         self.flap_damping.observe_ownership(state, now);
     }
 
+    /// Records that another node leads. If it owns every group, an earlier transfer has not failed, so
+    /// the next one need not wait.
+    pub fn observe_other_leader(&mut self, state: &State, leader: NodeId) {
+        if state.groups.iter().all(|group| group.owner == Some(leader)) {
+            self.last_leader_transfer_at = None;
+        }
+    }
+
     /// Sets the nodes that are being removed. They get no groups.
     pub fn set_leaving_nodes(&mut self, nodes: BTreeSet<NodeId>) {
         self.leaving_nodes = nodes;
@@ -215,7 +226,7 @@ impl OwnershipDirector {
 
     /// Returns the target of a leadership transfer, if any. A node that owns all groups becomes the
     /// target after [`LEADER_TRANSFER_DELAY`]. If this node is shutting down or being removed, any
-    /// node that can lead qualifies.
+    /// node that can lead qualifies. The target may still need a vote.
     pub fn next_leader(
         &self,
         state: &State,
@@ -229,10 +240,16 @@ impl OwnershipDirector {
         let first = owners.next().flatten();
         let sole_owner = first.filter(|_| owners.all(|o| o == first));
         let is_departing = lease_core.is_stepping_down() || self.leaving_nodes.contains(&me);
+        let may_get_vote = |node: NodeId| {
+            votes_can_move(state, lease_core)
+                && lease_core.attendance(node).obstacle.is_none()
+                && !SafetyRule::VoteFollowsOwner.is_disabled()
+        };
         let can_lead = |node: NodeId| {
             node != me
                 && !self.leaving_nodes.contains(&node)
-                && state.member(node).is_some_and(|m| m.voter)
+                && state.member(node).is_some_and(|m| m.voter || may_get_vote(node))
+                && !lease_core.attendance(node).obstacle.is_some_and(|o| o == VoteObstacle::CannotWrite)
                 && lease_core.peer(node).is_some_and(|p| {
                     p.alive
                         && p.follows_leader
@@ -265,6 +282,12 @@ impl OwnershipDirector {
             && self
                 .last_leader_transfer_at
                 .is_none_or(|at| now.duration_since(at) >= MIN_LEADER_TRANSFER_INTERVAL);
+        if let Some(node) = lease_core.member_near_stranded_balancer().filter(|n| is_settled && can_lead(*n))
+            && !reaches_ready_balancer(state, lease_core)
+            && !SafetyRule::HandOverBehindPartition.is_disabled()
+        {
+            return Some(node);
+        }
         let target = sole_owner.filter(|n| is_settled && can_lead(*n))?;
         let steady = lease_core
             .peer(target)

@@ -22,6 +22,7 @@ pub mod pair;
 pub mod priority_mutex;
 pub mod raft;
 pub mod readiness;
+pub mod redundancy;
 pub mod rules;
 pub mod shell;
 #[cfg(any(test, feature = "sim"))]

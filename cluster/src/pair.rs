@@ -57,6 +57,16 @@ pub enum TwoNodePartitionPolicy {
     Safety,
 }
 
+/// What a balancer in a cluster of three or more nodes does when it cannot reach a quorum.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NoQuorumPolicy {
+    /// The balancer waits for the other nodes or for an operator.
+    #[default]
+    Wait,
+    /// The balancer enters standalone mode after the same probe as a node of a pair.
+    Standalone,
+}
+
 /// The result of a probe of the service network. The probe checks whether the gateway responds and
 /// whether another host answers for the cluster's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

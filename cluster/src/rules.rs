@@ -57,6 +57,44 @@ pub enum SafetyRule {
     /// After a stall, the only voter announces itself and listens before it leads again.
     ListenAfterStall,
 
+    // These rules keep a balancer serving after a second fault.
+    /// A voter that stops cleanly or stays away loses its vote.
+    TakeVote,
+    /// A node that returns gets its vote back.
+    ReturnVote,
+    /// A stopping node keeps running until the voters no longer depend on it.
+    WaitForVoteChange,
+    /// A witness never becomes the only voter.
+    BalancerVotesLast,
+    /// The only vote moves to the balancer that owns the groups.
+    VoteFollowsOwner,
+    /// The last balancer gives the votes back before it stops.
+    LastStopReturnsVotes,
+    /// A voter keeps its vote while any other member is in contact with it.
+    IndirectContact,
+    /// The leader does not wait with a demotion if only distant voters complete its quorum.
+    NearMajority,
+    /// The only voter acknowledges a change after a present learner has stored it.
+    SecondCopy,
+    /// The only voter of a larger cluster probes the service network after it restarts.
+    ProbeAsOnlyVoter,
+    /// A removed node is neither admitted again nor continues alone.
+    RemovedStaysOut,
+    /// Peers that cannot form a quorum count as absent for standalone mode.
+    QuorumLoss,
+    /// A leader without a ready balancer hands over to a node that reaches one.
+    HandOverBehindPartition,
+    /// An idle node tests its disk.
+    DiskTest,
+    /// A node without which nothing can be decided does not wait for a broken disk.
+    BypassDisk,
+    /// The only voter gives nobody a vote while it cannot write.
+    NoPromotionInMemory,
+    /// A leader that bypasses its disk accepts no administrator's change.
+    NoChangeInMemory,
+    /// An owner applies its own health check results while they cannot be committed.
+    LocalHealth,
+
     // The remaining rules concern standalone mode and lost stores.
     /// A node enters standalone mode only after a probe has found no other host on its VIPs.
     ProbeFirst,
@@ -96,7 +134,7 @@ pub enum SafetyRule {
 
 impl SafetyRule {
     /// All rules.
-    pub const ALL: [SafetyRule; 37] = [
+    pub const ALL: [SafetyRule; 55] = [
         SafetyRule::QuorumLease,
         SafetyRule::Promise,
         SafetyRule::StartWait,
@@ -117,6 +155,24 @@ impl SafetyRule {
         SafetyRule::VoterTiming,
         SafetyRule::FreshGrant,
         SafetyRule::ListenAfterStall,
+        SafetyRule::TakeVote,
+        SafetyRule::ReturnVote,
+        SafetyRule::WaitForVoteChange,
+        SafetyRule::BalancerVotesLast,
+        SafetyRule::VoteFollowsOwner,
+        SafetyRule::LastStopReturnsVotes,
+        SafetyRule::IndirectContact,
+        SafetyRule::NearMajority,
+        SafetyRule::SecondCopy,
+        SafetyRule::ProbeAsOnlyVoter,
+        SafetyRule::RemovedStaysOut,
+        SafetyRule::QuorumLoss,
+        SafetyRule::HandOverBehindPartition,
+        SafetyRule::DiskTest,
+        SafetyRule::BypassDisk,
+        SafetyRule::NoPromotionInMemory,
+        SafetyRule::NoChangeInMemory,
+        SafetyRule::LocalHealth,
         SafetyRule::ProbeFirst,
         SafetyRule::TimelineParity,
         SafetyRule::YieldToHigher,
@@ -140,6 +196,12 @@ impl SafetyRule {
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn concerns_histories(self) -> bool {
         self as usize >= SafetyRule::ProbeFirst as usize
+    }
+
+    /// Returns whether the rule keeps a balancer serving after a second fault.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn concerns_second_faults(self) -> bool {
+        self as usize >= SafetyRule::TakeVote as usize && !self.concerns_histories()
     }
 
     /// Returns whether a simulation on this thread has disabled the rule.

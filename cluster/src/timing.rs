@@ -33,6 +33,8 @@ pub(crate) const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_HEARTBEATS_PER_LEASE: u32 = 3;
 /// The lower limit of [`Timing::max_lease_gap`]. It allows for slow disk writes during an election.
 const MIN_TOLERATED_LEASE_GAP: Duration = Duration::from_secs(1);
+/// The lower limit of [`Timing::absence_timeout`].
+const MIN_ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timing settings for heartbeats, leases and elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -289,6 +291,33 @@ impl Timing {
             .saturating_sub(Duration::from_micros(1))
     }
 
+    /// Returns the longest round trip over which a voter can renew a lease. An acknowledgement must
+    /// last until the next one arrives, even if that one is half an interval late.
+    pub fn max_round_trip(&self) -> Duration {
+        self.lease_duration.saturating_sub(self.heartbeat_interval * 3 / 2)
+    }
+
+    /// Returns the smallest multiple of the default timing that suits `round_trip` with a margin.
+    pub fn for_round_trip(round_trip: Duration) -> Timing {
+        let default = Timing::default();
+        let allowed = default.max_round_trip() * 3 / 4;
+        let most = MAX_ELECTION_TIMEOUT.as_nanos() / default.max_election_timeout.as_nanos();
+        let factor = round_trip.as_nanos().div_ceil(allowed.as_nanos()).clamp(1, most) as u32;
+        Timing {
+            heartbeat_interval: default.heartbeat_interval * factor,
+            lease_duration: default.lease_duration * factor,
+            min_election_timeout: default.min_election_timeout * factor,
+            max_election_timeout: default.max_election_timeout * factor,
+            ..default
+        }
+    }
+
+    /// Returns how long a voter may be absent before it loses its vote. A node that crashes and
+    /// restarts within this time keeps its vote, so the cluster still survives the loss of any one node.
+    pub fn absence_timeout(&self) -> Duration {
+        MIN_ABSENCE_TIMEOUT.max(self.max_election_timeout * 4)
+    }
+
     /// Returns how long an owner may be without a lease before it considers its group lost. This is
     /// twice the gap that the death of the leader causes, and at least a second.
     pub fn max_lease_gap(&self) -> Duration {
@@ -443,6 +472,16 @@ mod tests {
             let rho = f64::from(drift_ppm) / 1e6;
             let theirs = t.subtract_clock_drift_margin(Duration::from_nanos(left)).as_nanos() as f64 / (1.0 - rho);
             prop_assert!(theirs <= left as f64 / (1.0 + rho) + 1.0);
+        }
+    }
+
+    #[test]
+    fn timing_for_a_round_trip_is_valid_and_suits_it() {
+        assert_eq!(Timing::for_round_trip(Duration::from_millis(1)), Timing::default());
+        for round_trip in [40, 51, 150, 700, 5_000].map(Duration::from_millis) {
+            let timing = Timing::for_round_trip(round_trip);
+            assert_eq!((timing.validate(), timing.clock_slew_warning()), (Ok(()), None));
+            assert!(round_trip < timing.max_round_trip(), "{round_trip:?}: {timing:?}");
         }
     }
 }

@@ -133,6 +133,9 @@ pub enum Output {
         /// `true` starts probing and `false` stops it.
         enabled: bool,
     },
+    /// Makes a synced test write after the queued writes. Pass the result to
+    /// [`super::RaftStateMachine::handle_disk_test_result`].
+    TestDisk,
     /// Replaces the last good state on disk. Nothing waits for this, and a newer state may overtake it.
     SaveLastGoodState(StateCopy),
 }

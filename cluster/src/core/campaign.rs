@@ -8,6 +8,7 @@ use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::election::ElectionTimer;
+use super::quorum_loss;
 use super::replica::Replica;
 use super::standalone::StandaloneTracker;
 use super::votes::VoteTracker;
@@ -34,7 +35,7 @@ impl Campaign {
     ) -> Option<Instant> {
         if !replica.raft.raft.promotable()
             || must_wait_for_disk(replica, solo)
-            || replica.pending_writes.has_failed()
+            || replica.disk.cannot_write() && !replica.pending_writes.is_bypassed
         {
             return None;
         }
@@ -42,6 +43,7 @@ impl Campaign {
             || lease_core.is_barred_from_voting()
             || lease_core.rival(replica.now.monotonic).is_some()
             || solo.must_probe_before_resuming(replica)
+            || quorum_loss::must_stand_aside(replica, lease_core)
         {
             return None;
         }
@@ -146,9 +148,11 @@ impl Campaign {
     pub(super) fn handle_vote_persisted(&mut self, replica: &Replica) {
         let now = replica.now.monotonic;
         match replica.raft.raft.state {
-            StateRole::Candidate => self
-                .election_timer
-                .wait_for_votes(now.duration_since(self.vote_tracker.vote_submitted_at), now),
+            StateRole::Candidate => {
+                let distance = replica.lock_lease_state_machine().distant_round_trip();
+                let written = now.duration_since(self.vote_tracker.vote_submitted_at);
+                self.election_timer.wait_for_votes(written + distance, now);
+            }
             StateRole::Follower if replica.raft.raft.leader_id == raft::INVALID_ID => {
                 self.election_timer.record_vote(now)
             }

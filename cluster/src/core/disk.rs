@@ -25,6 +25,8 @@ pub(super) struct PendingWrites {
     held_messages: VecDeque<(u64, Message)>,
     /// Whether the store has failed and accepts no more writes.
     store_failed: bool,
+    /// Whether writes count as complete without reaching the disk ([`super::disk_watch`]).
+    pub(super) is_bypassed: bool,
 }
 
 /// The work that can proceed after a write has completed.
@@ -82,7 +84,7 @@ impl PendingWrites {
         if self.last_persisted_seq >= after || SafetyRule::PersistFirst.is_disabled() {
             return messages;
         }
-        if self.store_failed {
+        if self.has_failed() {
             // The store has failed, so drop the messages that would wait forever for a disk write.
             // Heartbeat responses need no write and are still sent. Without them, the leader would
             // consider this node dead, and the leader of a two-node cluster would step down
@@ -94,10 +96,9 @@ impl PendingWrites {
         Vec::new()
     }
 
-    /// Records that the store has failed. Pending and future writes will never complete.
+    /// Records that the store has failed. Pending and future writes will never reach the disk.
     pub(super) fn mark_store_failed(&mut self) {
         self.store_failed = true;
-        self.held_messages.clear();
     }
 
     /// Forgets pending writes and held messages after the log was replaced.
@@ -107,9 +108,14 @@ impl PendingWrites {
         self.last_vote_write_seq = 0;
     }
 
-    /// Returns whether the store has failed.
-    pub(super) fn has_failed(&self) -> bool {
+    /// Returns whether the store accepts no more writes.
+    pub(super) fn has_store_failed(&self) -> bool {
         self.store_failed
+    }
+
+    /// Returns whether no write will complete any more.
+    pub(super) fn has_failed(&self) -> bool {
+        self.store_failed && !self.is_bypassed
     }
 
     /// Records that all writes up to `number` are on disk, and returns the work that was waiting
@@ -168,7 +174,7 @@ mod tests {
         let mut answer = Message::default();
         answer.set_msg_type(MessageType::MsgHeartbeatResponse);
         assert_eq!(d.hold_until_persisted(vec![test_message(2), answer.clone()]), [answer]);
-        assert_eq!(d.held_messages.len(), 0);
+        assert_eq!(d.held_messages.len(), 1, "no further message is held");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::time::Instant;
 
-/// A leadership transfer needs fast disks to avoid an outage. During shutdown, the leader waits at
+/// A leadership transfer needs fast disks to avoid an outage. If it is urgent, the leader waits at
 /// most this long for the disk latency to drop. This is shorter than the timeout for a clean
 /// shutdown.
 const FAST_DISK_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,18 +46,17 @@ impl DiskLatencyProbe {
         }
     }
 
-    /// Decides whether the disks are fast enough for a leadership transfer. If `is_shutting_down`
+    /// Decides whether the disks are fast enough for a leadership transfer. If `is_urgent`
     /// is true, the leader waits only for a limited time. `is_written` reports whether every live
     /// voter has stored a given log entry.
     pub(super) fn evaluate_measurement(
         &mut self,
-        is_shutting_down: bool,
+        is_urgent: bool,
         is_written: impl FnOnce(u64) -> bool,
         lease: Duration,
         now: Instant,
     ) -> DiskProbeOutcome {
-        if is_shutting_down && now.duration_since(self.first_measurement_started_at) >= FAST_DISK_WAIT_TIMEOUT
-        {
+        if is_urgent && now.duration_since(self.first_measurement_started_at) >= FAST_DISK_WAIT_TIMEOUT {
             return DiskProbeOutcome::FastEnough;
         }
         let Some(entry) = self.measured_log_index else { return DiskProbeOutcome::StartMeasurement };

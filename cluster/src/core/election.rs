@@ -90,7 +90,7 @@ impl ElectionTimer {
     }
 
     /// Starts the wait for votes once this candidate's own vote is on disk. `written` is the
-    /// duration of that write.
+    /// duration of that write, plus the round trip to a distant voter.
     ///
     /// The voters' disks may be as slow or slower. The timeout doubles with each failed election,
     /// because a candidate that always gave up too early would start new terms forever.

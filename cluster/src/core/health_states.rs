@@ -103,6 +103,11 @@ impl HealthStateTracker {
         changed
     }
 
+    /// Returns the group of a backend that has a health check.
+    pub(super) fn group_of(&self, backend: BackendId) -> Option<GroupId> {
+        self.applied_states.get(&backend).map(|(group, _)| *group)
+    }
+
     /// Returns whether new health states should wait for the previous batch. `applied` is the
     /// applied log index.
     pub(super) fn should_delay_health_proposals(&self, applied: u64, now: Instant) -> bool {

@@ -11,14 +11,14 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use super::leadership::Leadership;
 use super::replica::Replica;
+use super::standalone;
+use super::voters::{self, Seat};
 use crate::lease::PeerView;
 use crate::raft::RaftId;
+use crate::rules::SafetyRule;
 use crate::state::{Change, Command, MAX_MEMBERS, Member};
 use crate::time::Instant;
 
-/// A Raft learner can be promoted to voter when it is at most this many log entries behind. It
-/// receives the missing entries during the promotion.
-const MAX_PROMOTION_LAG: u64 = 16;
 /// A node with a new store must send heartbeats for this long. Only then is its old Raft id
 /// removed.
 const OLD_RAFT_ID_REMOVAL_DELAY: Duration = Duration::from_millis(500);
@@ -34,17 +34,29 @@ pub(super) struct Membership {
 
 impl Membership {
     /// Proposes the next membership change, if one is due. Only the leader calls this.
-    pub(super) fn propose_next_change(&mut self, replica: &mut Replica, leadership: &mut Leadership) {
+    /// `next_leader` is the node to which it wants to transfer leadership.
+    pub(super) fn propose_next_change(
+        &mut self,
+        replica: &mut Replica,
+        leadership: &mut Leadership,
+        next_leader: Option<NodeId>,
+    ) {
         // Safety (membership rule): change the membership one step at a time. The previous change
         // must be applied, and all leases from the previous set of voters must have expired.
         if replica.raft.raft.has_pending_conf()
+            || !replica.is_voter()
             || replica.applied_state.index < leadership.term_start_index
             || replica.voters_changed_recently()
         {
             return;
         }
         let present: Vec<PeerView> = replica.lock_lease_state_machine().peers().filter(|p| p.alive).collect();
-        if let Some(id) = next_member_to_remove(replica, &present) {
+        let votes_can_move =
+            voters::votes_can_move(&replica.applied_state, &replica.lock_lease_state_machine());
+        let seats = if votes_can_move { voters::seats(replica) } else { Vec::new() };
+        if let Some(id) =
+            next_member_to_remove(replica, &present).filter(|id| !is_needed_for_quorum(&seats, *id))
+        {
             let change = Change::MemberRemove { raft_id: id.0 };
             return propose_conf_change(replica, ConfChangeType::RemoveNode, id, change);
         }
@@ -53,8 +65,28 @@ impl Membership {
                 Member { raft_id: p.raft_id.0, node: (*p.identity).clone(), voter, format: p.format };
             Change::MemberPut { member }
         };
-        if let Some(p) = present.iter().find(|p| should_promote_to_voter(replica, p)) {
-            return propose_conf_change(replica, ConfChangeType::AddNode, p.raft_id, put(p, true));
+        let vote_change = match votes_can_move {
+            true => voters::next_vote_change(&seats, next_leader).and_then(|seat| {
+                let member = replica.applied_state.members.iter().find(|m| m.raft_id == seat.id.0)?;
+                Some((
+                    seat.id,
+                    !seat.is_voter,
+                    Change::MemberPut { member: Member { voter: !seat.is_voter, ..member.clone() } },
+                ))
+            }),
+            false => present
+                .iter()
+                .find(|p| should_promote_to_voter(replica, p))
+                .map(|p| (p.raft_id, true, put(p, true))),
+        };
+        match vote_change {
+            Some((id, true, change)) if may_promote(replica) => {
+                return propose_conf_change(replica, ConfChangeType::AddNode, id, change);
+            }
+            Some((id, false, change)) => {
+                return propose_conf_change(replica, ConfChangeType::AddLearnerNode, id, change);
+            }
+            _ => {}
         }
         if let Some(p) = present.iter().find(|p| should_admit_peer(replica, p)) {
             return propose_conf_change(replica, ConfChangeType::AddLearnerNode, p.raft_id, put(p, false));
@@ -69,6 +101,22 @@ impl Membership {
             leadership.propose(replica, change, "");
         }
     }
+}
+
+/// Returns whether this leader may give another node a vote. A sole voter that cannot write would then
+/// depend on that node, and could commit no further change of voters.
+fn may_promote(replica: &Replica) -> bool {
+    !replica.disk.cannot_write()
+        || standalone::is_pair_preferring_availability(replica)
+        || SafetyRule::NoPromotionInMemory.is_disabled()
+}
+
+/// Returns whether the other voters would lack a quorum without `id`. The absent ones among them must
+/// then lose their votes first.
+fn is_needed_for_quorum(seats: &[Seat], id: RaftId) -> bool {
+    let rest = || seats.iter().filter(|s| s.is_voter && s.id != id);
+    seats.iter().any(|s| s.id == id && s.is_present)
+        && rest().filter(|s| s.is_present).count() * 2 <= rest().count()
 }
 
 fn is_node_leaving(replica: &Replica, node: NodeId) -> bool {
@@ -108,12 +156,10 @@ fn next_member_to_remove(replica: &Replica, present: &[PeerView]) -> Option<Raft
 }
 
 fn should_promote_to_voter(replica: &Replica, p: &PeerView) -> bool {
-    let last = replica.raft.raft.raft_log.last_index();
-    let progress = replica.raft.raft.prs().get(p.raft_id.0);
     is_learner(replica, p.raft_id)
         && p.cluster_id == replica.cluster_id
         && !is_node_leaving(replica, p.identity.id)
-        && progress.is_some_and(|pr| pr.matched > 0 && pr.matched + MAX_PROMOTION_LAG >= last)
+        && voters::has_caught_up(replica, p.raft_id)
 }
 
 fn should_admit_peer(replica: &Replica, p: &PeerView) -> bool {

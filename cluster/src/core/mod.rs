@@ -45,6 +45,10 @@
 //! | `idle` | longer sleeps and fewer Raft heartbeats while the cluster is quiet |
 //! | `transfer`, `disk_latency` | leadership transfer |
 //! | `membership` | admitting, promoting and removing nodes |
+//! | `voters` | which members vote |
+//! | `disk_watch` | testing the disk, and continuing without it |
+//! | `local_health` | an owner's health check results that cannot be committed |
+//! | `quorum_loss` | running peers that cannot form a quorum |
 //! | `lost_entries` | a follower whose log lacks entries that it once acknowledged |
 //! | `requests` | client requests that wait for their result |
 //! | `health_states`, `initial_health` | the replicated health states of backends |
@@ -60,15 +64,18 @@ mod busy_records;
 mod campaign;
 mod disk;
 mod disk_latency;
+mod disk_watch;
 mod divergence;
 mod election;
 mod health_states;
 mod idle;
 mod initial_health;
 mod leadership;
+mod local_health;
 mod lost_entries;
 mod membership;
 mod pair_status;
+mod quorum_loss;
 mod raft_core;
 mod recovery;
 mod replica;
@@ -76,6 +83,7 @@ mod requests;
 mod standalone;
 mod state_copies;
 mod transfer;
+mod voters;
 mod votes;
 
 pub use crate::config::{Config, Peer};
@@ -83,3 +91,4 @@ pub use api::{ClockReading, Output, PendingRequestId, RaftTransport, Request, Re
 pub use pair_status::TwoNodeClusterStatus;
 pub use raft_core::RaftStateMachine;
 pub use replica::StartError;
+pub(crate) use voters::votes_can_move;

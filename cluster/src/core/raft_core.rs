@@ -1,6 +1,7 @@
 //! The Raft state machine. It dispatches each event to the other core modules, and runs them until
 //! no work is left.
 
+mod disk_faults;
 mod new_log;
 
 use std::collections::BTreeSet;
@@ -20,15 +21,18 @@ use super::election::ElectionTimer;
 use super::health_states::{self, HealthStateTracker};
 use super::idle;
 use super::leadership::Leadership;
+use super::local_health::LocalHealth;
 use super::lost_entries;
 use super::membership::Membership;
 use super::pair_status::TwoNodeClusterStatus;
+use super::quorum_loss;
 use super::recovery::Recovery;
 use super::replica::{Replica, StartError, decode_command};
 use super::requests::PendingRequests;
 use super::standalone::{self, StandaloneTracker};
 use super::state_copies;
 use super::transfer::LeadershipTransfer;
+use super::voters;
 use super::votes::VoteTracker;
 use crate::config::Config;
 use crate::director::{OwnershipDecision, OwnershipDirector};
@@ -36,7 +40,10 @@ use crate::lease::{GroupOwnerAssignment, LeaseStateMachine};
 use crate::pair::ProbeResult;
 use crate::priority_mutex::PriorityMutex;
 use crate::raft::{RaftId, RestoredStore, StateCopies, StoreWrite};
-use crate::state::{Change, Command, CommandOutcome, Rejection, StandaloneCause, State, Timers};
+use crate::rules::SafetyRule;
+use crate::state::{
+    Change, Command, CommandOutcome, Rejection, StandaloneCause, State, Timers, is_administrators_change,
+};
 use crate::time::Instant;
 
 /// A node that is shutting down stops waiting for peers that have been unreachable for this long.
@@ -59,6 +66,7 @@ pub struct RaftStateMachine {
     cluster_state_timers: Timers,
     next_timer_at: Option<Instant>,
     health_states: HealthStateTracker,
+    local_health: LocalHealth,
     /// The time at which the leader last proposed marking a dead balancer's proxy as not serving.
     last_proxy_down_proposal_at: Option<Instant>,
     bootstrap_node_election: BootstrapNodeElection,
@@ -94,6 +102,7 @@ impl RaftStateMachine {
             cluster_state_timers: Timers::new(),
             next_timer_at: None,
             health_states: HealthStateTracker::default(),
+            local_health: LocalHealth::default(),
             last_proxy_down_proposal_at: None,
             bootstrap_node_election: BootstrapNodeElection::default(),
             standalone_tracker: StandaloneTracker::default(),
@@ -126,6 +135,17 @@ impl RaftStateMachine {
     /// Returns the replicated state that this node has applied.
     pub fn applied_state(&self) -> &Arc<State> {
         &self.replica.applied_state
+    }
+
+    /// Returns the state that this node serves. It is the applied state, with this node's own health
+    /// check results if they cannot be committed.
+    pub fn served_state(&self) -> &Arc<State> {
+        self.local_health.state(&self.replica.applied_state).unwrap_or(&self.replica.applied_state)
+    }
+
+    /// Returns the other balancer, if heartbeats should also reach it over the service network.
+    pub fn backup_path_peer(&self) -> Option<NodeId> {
+        standalone::backup_path_peer(&self.replica)
     }
 
     /// Returns this node's copy of the state, while it has no store.
@@ -257,7 +277,9 @@ impl RaftStateMachine {
         });
         let holds = lease_core.holds_any_lease(replica.now.monotonic)
             || lease_core.is_in_grace_period(replica.now.monotonic);
-        (!owns && !holds || !others) && (!self.is_leader() || !voters_left)
+        (!owns && !holds || !others)
+            && (!self.is_leader() || !voters_left)
+            && !voters::must_wait_for_vote_change(replica, &lease_core)
     }
 }
 
@@ -315,11 +337,18 @@ impl RaftStateMachine {
 
     /// Records that the store has completed all writes up to `number`.
     pub fn handle_writes_persisted(&mut self, number: u64, now: ClockReading) {
+        self.replica.now = now;
+        self.replica.disk.record_durable_write(number);
+        self.replica.lock_lease_state_machine().set_last_persisted_seq(number);
+        self.complete_writes(number);
+        self.run_until_idle();
+    }
+
+    /// Continues the work that was waiting for the writes up to `number`.
+    fn complete_writes(&mut self, number: u64) {
         let replica = &mut self.replica;
-        replica.now = now;
         let had_unpersisted_vote = replica.pending_writes.has_unpersisted_vote();
         let freed = replica.pending_writes.mark_persisted(number);
-        replica.lock_lease_state_machine().set_last_persisted_seq(number);
         let voted = had_unpersisted_vote && !replica.pending_writes.has_unpersisted_vote();
         if voted {
             self.campaign.handle_vote_persisted(replica);
@@ -338,16 +367,6 @@ impl RaftStateMachine {
         if !self.is_leader() {
             self.campaign.start_election_if_due(&mut self.replica, &self.standalone_tracker);
         }
-        self.run_until_idle();
-    }
-
-    /// Records that the store has failed permanently. Messages that depend on a write are never
-    /// sent from now on. A leader stops making decisions, and steps down as soon as the other
-    /// voters form a quorum without it.
-    pub fn handle_store_failed(&mut self, now: ClockReading) {
-        self.replica.now = now;
-        self.replica.pending_writes.mark_store_failed();
-        self.replica.lock_lease_state_machine().set_store_failed(now.monotonic);
     }
 
     /// Records that a message sent by [`super::RaftTransport::Stream`] could not be delivered to
@@ -391,10 +410,17 @@ impl RaftStateMachine {
             self.update_cluster_state_timers(None);
         }
         self.run_until_idle();
+        self.replica
+            .lock_lease_state_machine()
+            .set_last_log_index(self.replica.raft.raft.raft_log.last_index());
         divergence::check_peers(&self.replica);
         self.check_standalone_mode();
         self.offer_state_copies();
         self.run_until_idle();
+        let (state, me) = (&self.replica.applied_state, self.replica.raft_id.node());
+        let group_of = |backend| self.health_states.group_of(backend).and_then(|group| state.group(group));
+        self.local_health
+            .update(&self.replica, |backend| group_of(backend).is_some_and(|g| g.owner == Some(me)));
     }
 
     /// Processes a result of the service network probe that [`Output::ProbeServiceNetwork`] started.
@@ -412,9 +438,12 @@ impl RaftStateMachine {
         self.replica.now = now;
         let ticket = self.requests.allocate_request_id();
         let me = self.replica.raft_id.node();
+        let needs_disk = !matches!(&request, Request::Command(command) if !is_administrators_change(command))
+            && !SafetyRule::NoChangeInMemory.is_disabled();
         let busy = self.leadership_transfer.is_in_progress()
             || self.requests.is_full()
-            || self.replica.pending_writes.has_failed();
+            || self.replica.pending_writes.has_failed()
+            || self.bypasses_disk() && needs_disk;
         let accepted = match self.is_leader() {
             false => Err(RequestError::NotLeader { leader: self.leader().filter(|n| *n != me) }),
             true if busy => Err(RequestError::Busy),
@@ -485,6 +514,7 @@ impl RaftStateMachine {
         lease_core.reject_leaders_below_term(term);
         if leader != raft::INVALID_ID && leader != self.replica.raft_id.0 {
             lease_core.record_election(term, self.replica.now.monotonic);
+            self.ownership_director.observe_other_leader(&self.replica.applied_state, RaftId(leader).node());
         }
     }
 
@@ -511,6 +541,7 @@ impl RaftStateMachine {
     fn run_until_idle(&mut self) {
         self.ownership_director.observe_ownership(&self.replica.applied_state, self.replica.now.monotonic);
         loop {
+            let has_completed_writes = self.bypass_broken_disk();
             self.handle_role_change();
             if self.is_store_empty() && self.bootstrap_node_election.should_create_cluster(&self.replica) {
                 self.bootstrap_cluster();
@@ -518,15 +549,17 @@ impl RaftStateMachine {
             if self.is_leader() {
                 self.run_leader_tasks();
             }
-            if !self.replica.raft.has_ready() {
+            if !self.replica.raft.has_ready() && !has_completed_writes {
                 break;
             }
             while self.replica.raft.has_ready() {
                 self.process_raft_ready();
             }
         }
+        self.test_disk_if_due();
         self.replica.compact_log();
         state_copies::update(&mut self.replica);
+        self.requests.release_copied_results(&mut self.replica);
     }
 
     fn process_raft_ready(&mut self) {
@@ -665,7 +698,12 @@ impl RaftStateMachine {
             } else {
                 Err(RequestError::OutcomeUnknown)
             };
-            out.push_back(Output::RequestDone { ticket, result });
+            match result {
+                Ok(outcome) if self.replica.conf_state.voters.len() == 1 => {
+                    self.requests.hold_until_copied(ticket, outcome)
+                }
+                result => out.push_back(Output::RequestDone { ticket, result }),
+            }
         }
         let done = self.requests.complete_membership_requests(&self.replica.conf_state, index);
         out.extend(done.into_iter().map(|(ticket, result)| Output::RequestDone { ticket, result }));
@@ -727,6 +765,7 @@ impl RaftStateMachine {
             voters == [replica.raft_id] && replica.conf_state.learners.is_empty() && !solo && !old,
         );
         lease_core.set_voters(voters);
+        lease_core.set_may_continue_alone(quorum_loss::may_continue_alone(replica));
     }
 
     /// Updates the timers that the replicated state defines ([`Timers::update_from_state`]). Every
@@ -783,7 +822,7 @@ impl RaftStateMachine {
         self.ownership_director.begin_term();
         self.health_states.clear_pending_proposals();
         let voters = self.voters().collect();
-        self.standalone_tracker.campaign_immediately = false;
+        self.standalone_tracker.record_leadership();
         self.replica.lock_lease_state_machine().start_leading(term, voters, now);
         // Send the new leader's first proposals in the same message as the first log entry of its
         // term. This takes only one round trip and one fsync. Otherwise `raft` would send the first
@@ -823,14 +862,31 @@ impl RaftStateMachine {
                 self.send_messages(vec![message]);
             }
         }
-        let quorum_at = self.replica.lock_lease_state_machine().last_quorum_at();
-        if self.is_leader()
-            && quorum_at.is_some_and(|at| now.duration_since(at) >= timing.max_election_timeout)
-        {
-            // No quorum has acknowledged a heartbeat for a whole election timeout.
+        // An entry of the previous leader may have taken this leader's vote.
+        if self.is_leader() && (!self.replica.is_voter() || self.has_lost_quorum()) {
             let term = self.term();
             self.replica.raft.raft.become_follower(term, raft::INVALID_ID);
         }
+    }
+
+    /// Returns whether no quorum has acknowledged a heartbeat for a whole election timeout.
+    ///
+    /// A balancer waits longer for distant voters, because it can take their votes and then renew its
+    /// lease alone. A witness cannot, so it steps down if it has no lease for several round trips.
+    fn has_lost_quorum(&self) -> bool {
+        let (now, timeout) = (self.replica.now.monotonic, self.replica.config.timing.max_election_timeout);
+        let lease_core = self.replica.lock_lease_state_machine();
+        let Some(silence) = lease_core.last_quorum_at().map(|at| now.duration_since(at)) else {
+            return false;
+        };
+        if silence < self.replica.config.timing.lease_duration {
+            return quorum_loss::must_stand_aside(&self.replica, &lease_core);
+        }
+        let distance = lease_core.distant_round_trip();
+        let is_distant_witness = self.replica.config.identity.role == Role::Witness && !distance.is_zero();
+        silence >= timeout + distance * 2
+            || is_distant_witness
+                && now.duration_since(self.leadership.leader_since) >= timeout + distance * 4
     }
 
     /// Makes the leader's decisions after each event.
@@ -844,12 +900,30 @@ impl RaftStateMachine {
             let leaving: BTreeSet<NodeId> =
                 self.replica.applied_state.leaving.iter().map(|l| l.node).collect();
             self.ownership_director.set_leaving_nodes(leaving);
-            self.membership.propose_next_change(&mut self.replica, &mut self.leadership);
-            self.assign_groups();
+            let next_leader = self.next_leader();
+            self.membership.propose_next_change(&mut self.replica, &mut self.leadership, next_leader);
+            // A group that is taken from its owner stays without one until the new owner is committed.
+            if voters::can_commit(&self.replica) {
+                self.assign_groups();
+            }
             self.replicate_health_states();
             self.mark_unreachable_proxies_down();
         }
-        self.leadership_transfer.advance(&mut self.replica, &self.leadership, &mut self.ownership_director);
+        let (next_leader, director) = (self.next_leader(), &mut self.ownership_director);
+        self.leadership_transfer.advance(&mut self.replica, &self.leadership, director, next_leader);
+    }
+
+    /// Returns the node to which this leader wants to transfer leadership.
+    fn next_leader(&self) -> Option<NodeId> {
+        let (replica, since) = (&self.replica, self.leadership.leader_since);
+        let (me, now) = (replica.raft_id.node(), replica.now.monotonic);
+        self.ownership_director.next_leader(
+            &replica.applied_state,
+            &replica.lock_lease_state_machine(),
+            me,
+            since,
+            now,
+        )
     }
 
     fn assign_groups(&mut self) {

@@ -16,6 +16,7 @@ use komainu_proto::domain::NodeId;
 use super::divergence;
 use super::replica::Replica;
 use crate::lease::PeerView;
+use crate::raft::RaftId;
 use crate::rules::SafetyRule;
 use crate::time::Instant;
 
@@ -52,12 +53,19 @@ fn peers_if_recovery_is_needed(replica: &Replica) -> Option<usize> {
     }
     let state = replica.own_state().filter(|state| state.member(me.node()).is_some())?;
     let members = state.members.iter().map(|m| m.node.id);
-    let configured = replica.config.peers.iter().filter(|p| !state.is_node_replaced(p.id, p.address));
+    let configured = replica.config.peers.iter().filter(|p| !state.is_former_member(p.id, p.address));
     let others: BTreeSet<NodeId> =
         members.chain(configured.map(|p| p.id)).filter(|n| *n != me.node()).collect();
     let peers: Vec<PeerView> =
         lease_core.peers().filter(|p| p.alive && others.contains(&p.identity.id)).collect();
     let own_vote = usize::from(replica.is_voter() && !lease_core.is_barred_from_voting());
+    // Some voter has every committed entry, unless the voters were restored from backups. They can
+    // then win no election, because the other members still hold that entry.
+    let lacks_applied_entry = |id: RaftId| {
+        let last_index = lease_core.voting_report_of(id.node()).and_then(|report| report.last_log_index);
+        last_index.is_some_and(|index| index < replica.applied_state.index)
+    };
+    let have_voters_forgotten = has_store && replica.voters().all(lacks_applied_entry);
     drop(lease_core);
     if peers.len() < others.len() && !SafetyRule::RecoverWithAll.is_disabled() {
         return None;
@@ -75,5 +83,5 @@ fn peers_if_recovery_is_needed(replica: &Replica) -> Option<usize> {
     };
     let is_best =
         peers.iter().all(|peer| rank(peer) < (has_store, state.index, me.node()) && !peer.is_leader);
-    (!has_quorum && is_best).then_some(others.len())
+    ((!has_quorum || have_voters_forgotten) && is_best).then_some(others.len())
 }

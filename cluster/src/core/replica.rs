@@ -16,6 +16,7 @@ use raft::{GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole,
 use super::api::{ClockReading, Output, PendingRequestId, RaftTransport, RequestError};
 use super::busy_records::BusyRecords;
 use super::disk::PendingWrites;
+use super::disk_watch::DiskWatch;
 use super::divergence;
 use super::state_copies::LocalStateCopies;
 use crate::config::{Config, Peer};
@@ -73,6 +74,7 @@ pub(super) struct Replica {
     /// The latest term, vote and commit index from `raft`. They are not necessarily on disk yet.
     pub(super) hard_state: HardState,
     pub(super) pending_writes: PendingWrites,
+    pub(super) disk: DiskWatch,
     pub(super) busy_records: BusyRecords,
     pub(super) state_copies: LocalStateCopies,
     /// The configuration revision in the newest snapshot.
@@ -154,6 +156,7 @@ impl Replica {
             cluster_id: data.cluster_id,
             hard_state,
             pending_writes: PendingWrites::default(),
+            disk: DiskWatch::new(now.monotonic),
             busy_records,
             last_restored_index: restored_through,
             voters_changed_at: now.monotonic,
@@ -191,6 +194,11 @@ impl Replica {
         self.applied_state.solo.is_some() && self.conf_state.voters == [self.raft_id.0]
     }
 
+    /// Returns whether this node is the only voter of a cluster that has other members.
+    pub(super) fn is_only_voter_of_several(&self) -> bool {
+        self.conf_state.voters == [self.raft_id.0] && self.applied_state.member_node_count() > 1
+    }
+
     /// Returns the applied state or, while this node has no store, its best copy of the state.
     pub(super) fn own_state(&self) -> Option<&Arc<State>> {
         match self.cluster_id {
@@ -215,10 +223,10 @@ impl Replica {
         self.conf_state.voters.iter().chain(&self.conf_state.learners).map(|id| RaftId(*id))
     }
 
-    /// Returns the peers that this node's configuration file lists. Peers that have been replaced
-    /// by another node are omitted.
+    /// Returns the peers that this node's configuration file lists. Peers that have been removed or
+    /// replaced are omitted.
     pub(super) fn configured_peers(&self) -> impl Iterator<Item = &Peer> {
-        self.config.peers.iter().filter(|p| !self.applied_state.is_node_replaced(p.id, p.address))
+        self.config.peers.iter().filter(|p| !self.applied_state.is_former_member(p.id, p.address))
     }
 
     pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {

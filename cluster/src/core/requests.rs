@@ -1,14 +1,16 @@
 //! Accepts requests on the leader and tracks them until they complete.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use komainu_proto::domain::NodeId;
 use raft::eraftpb::ConfState;
 
 use super::api::{Output, PendingRequestId, Request, RequestError};
 use super::replica::Replica;
+use super::voters::votes_can_move;
 use crate::api::NodeIdentity;
 use crate::raft::RaftId;
+use crate::rules::SafetyRule;
 use crate::state::{Change, Command, CommandOutcome, MAX_MEMBERS};
 
 /// Maximum number of pending commands, each of which is held in memory. Further callers must retry.
@@ -19,6 +21,8 @@ const MAX_PENDING_COMMANDS: usize = 1024;
 pub(super) struct PendingRequests {
     /// Pending commands, keyed by log index.
     commands: BTreeMap<u64, PendingProposal>,
+    /// Applied commands that are on this node's disk only, oldest first.
+    awaiting_second_copy: VecDeque<(PendingRequestId, CommandOutcome)>,
     /// Pending join requests, keyed by the joining node.
     join_requests: BTreeMap<NodeId, PendingRequestId>,
     /// Pending leave requests, keyed by the leaving node.
@@ -43,7 +47,7 @@ impl PendingRequests {
 
     /// Returns whether the limit on pending commands has been reached.
     pub(super) fn is_full(&self) -> bool {
-        self.commands.len() >= MAX_PENDING_COMMANDS
+        self.commands.len() + self.awaiting_second_copy.len() >= MAX_PENDING_COMMANDS
     }
 
     /// Records a command that was proposed at `index`. The new log entry may replace a pending
@@ -66,6 +70,35 @@ impl PendingRequests {
         term: u64,
     ) -> Option<(PendingRequestId, bool)> {
         self.commands.remove(&index).map(|proposed| (proposed.ticket, proposed.term == term))
+    }
+
+    /// Holds the result of an applied command back until [`PendingRequests::release_copied_results`].
+    pub(super) fn hold_until_copied(&mut self, ticket: PendingRequestId, outcome: CommandOutcome) {
+        self.awaiting_second_copy.push_back((ticket, outcome));
+    }
+
+    /// Reports the results of the commands that need no further copy.
+    ///
+    /// The only voter commits as soon as its own disk has an entry. While another member is present,
+    /// an acknowledged change must still survive the loss of that disk.
+    pub(super) fn release_copied_results(&mut self, replica: &mut Replica) {
+        if self.awaiting_second_copy.is_empty() {
+            return;
+        }
+        let mut copied = u64::MAX;
+        if replica.is_leader() && replica.is_only_voter_of_several() && !SafetyRule::SecondCopy.is_disabled()
+        {
+            let lease_core = replica.lock_lease_state_machine();
+            let is_present = |id: u64| {
+                id != replica.raft_id.0 && lease_core.attendance(RaftId(id).node()).obstacle.is_none()
+            };
+            let copies = replica.raft.raft.prs().iter().filter(|(id, p)| p.matched > 0 && is_present(**id));
+            copied = copies.map(|(_, p)| p.matched).max().unwrap_or(u64::MAX);
+        }
+        while let Some((ticket, outcome)) = self.awaiting_second_copy.pop_front_if(|(_, o)| o.index <= copied)
+        {
+            replica.outputs.push_back(Output::RequestDone { ticket, result: Ok(outcome) });
+        }
     }
 
     /// Removes the commands up to `index` and returns their request IDs. A snapshot has replaced
@@ -221,8 +254,14 @@ impl PendingRequests {
                 node.0
             )));
         }
-        let others = replica.voters().filter(|v| v.node() != node).count();
-        if others == 0 {
+        let can_get_vote = |id: RaftId| {
+            let lease_core = replica.lock_lease_state_machine();
+            votes_can_move(&replica.applied_state, &lease_core)
+                && lease_core.attendance(id.node()).obstacle.is_none()
+        };
+        if replica.voters().all(|v| v.node() == node)
+            && !replica.members().any(|m| m.node() != node && can_get_vote(m))
+        {
             return Err(RequestError::InvalidState(format!(
                 "node {} is the only voter and cannot be removed: stop it instead",
                 node.0

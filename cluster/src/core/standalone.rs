@@ -1,5 +1,5 @@
 //! Standalone mode (`solo`) lets one node of a two-node cluster without a witness continue alone;
-//! an operator can also force it on the last survivor of a larger cluster. This module decides when
+//! an operator or the setting `no_quorum` allows it in a larger cluster too. This module decides when
 //! a node enters the mode and how its peer rejoins. [`crate::pair`] and `docs/internals/solo.md`
 //! give the reasoning.
 //!
@@ -23,6 +23,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, 
 
 use super::api::{Output, RequestError};
 use super::pair_status::TwoNodeClusterStatus;
+use super::quorum_loss;
 use super::replica::Replica;
 use crate::lease::{LeaseStateMachine, PeerView};
 use crate::pair::{self, MAX_NETWORK_PROBE_AGE, PEER_BOOT_TIMEOUT, ProbeResult, TwoNodePartitionPolicy};
@@ -67,6 +68,11 @@ impl StandaloneTracker {
         self.pending_log_history_id = Some(timeline);
     }
 
+    /// Records that this node has been elected. It need not probe before it leads again.
+    pub(super) fn record_leadership(&mut self) {
+        (self.campaign_immediately, self.no_other_host_claims_vips) = (false, true);
+    }
+
     /// Takes the ID of the pending Raft log history, once that history's first write is on disk.
     /// `persisted` is the sequence number of the newest completed write.
     pub(super) fn take_persisted_log_history_id(&mut self, persisted: u64) -> Option<u64> {
@@ -92,6 +98,8 @@ impl StandaloneTracker {
         };
         TwoNodeClusterStatus {
             policy: replica.config.two_node_partition_policy,
+            no_quorum_policy: replica.config.no_quorum_policy,
+            is_quorum_lost: peer.is_ok() && quorum_loss::lost_since(replica, &lease_core).is_some(),
             has_exactly_two_balancers,
             peer,
             other_nodes: others,
@@ -115,14 +123,22 @@ impl StandaloneTracker {
         let heard = self.last_network_probe.filter(|s| {
             s.request_sent && replica.now.monotonic.duration_since(s.ended_at) <= MAX_NETWORK_PROBE_AGE
         });
-        if self.must_probe_before_resuming(replica) && heard.is_some_and(|s| s.claimed_address.is_none()) {
+        if self.must_probe_before_resuming(replica)
+            && (heard.is_some_and(|s| s.claimed_address.is_none()) || hears_every_balancer(replica))
+        {
             self.no_other_host_claims_vips = true;
         }
         let peer = peer_droppable_for_standalone_mode(replica);
+        let lost_since = quorum_loss::wants_to_continue_since(replica)
+            .filter(|_| !has_unapplied_change_of_policy(replica));
         let needs_probe = self.must_probe_before_resuming(replica)
+            || lost_since.is_some()
             || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
         self.set_probing(replica, needs_probe);
         peer.is_some_and(|peer| self.may_enter_standalone(replica, peer))
+            || lost_since
+                .zip(heard)
+                .is_some_and(|(since, probe)| probe.started_at >= since && permits_takeover(&probe))
     }
 
     pub(super) fn stop_probing(&mut self, replica: &mut Replica) {
@@ -136,12 +152,15 @@ impl StandaloneTracker {
     }
 
     /// Returns whether this node must probe the service network before it leads. This applies after
-    /// a restart in standalone mode, because the peer may have entered that mode in the meantime.
-    /// The peer's heartbeats may not get through, for example if the two nodes have different
-    /// secrets.
+    /// a restart as the only voter, because another balancer may have entered standalone mode in the
+    /// meantime, or the disk may be an old copy. That balancer's heartbeats may not get through, for
+    /// example if the two nodes have different secrets.
     pub(super) fn must_probe_before_resuming(&self, replica: &Replica) -> bool {
         // A witness answers for no addresses and has no service network to probe.
-        replica.is_standalone()
+        let is_serving_alone = replica.is_only_voter_of_several()
+            && replica.applied_state.revision > 0
+            && !SafetyRule::ProbeAsOnlyVoter.is_disabled();
+        (replica.is_standalone() || is_serving_alone)
             && replica.config.identity.role == Role::Balancer
             && !self.no_other_host_claims_vips
     }
@@ -173,9 +192,60 @@ impl StandaloneTracker {
                 .is_some_and(|before| before >= pair::network_probe_delay(&replica.config.timing))
             && lease_core.may_vote(now)
             && s.started_at >= lease_core.no_vote_period_ends_at()
-            && s.gateway_responded == Some(true)
-            && (s.claimed_address.is_none() || SafetyRule::ProbeFirst.is_disabled())
+            && permits_takeover(&s)
     }
+}
+
+fn permits_takeover(probe: &ProbeResult) -> bool {
+    probe.gateway_responded == Some(true)
+        && (probe.claimed_address.is_none() || SafetyRule::ProbeFirst.is_disabled())
+}
+
+/// Returns whether every other balancer sends heartbeats on this node's timeline and has no leader. A
+/// probe would then add nothing, and would fail if this node's service link were down.
+fn hears_every_balancer(replica: &Replica) -> bool {
+    let lease_core = replica.lock_lease_state_machine();
+    let balancers = replica.applied_state.members.iter().filter(|m| m.node.role == Role::Balancer);
+    !replica.is_standalone()
+        && balancers.filter(|m| m.raft_id != replica.raft_id.0).all(|m| {
+            lease_core.peer(m.node.id).is_some_and(|p| p.alive)
+                && lease_core.voting_report_of(m.node.id).is_some_and(|report| !report.has_quorum)
+        })
+}
+
+/// Returns whether this node is one of a pair that may have two owners in a partition.
+pub(super) fn is_pair_preferring_availability(replica: &Replica) -> bool {
+    replica.own_state().is_some_and(|state| state.is_pair())
+        && replica.config.two_node_partition_policy == TwoNodePartitionPolicy::Availability
+}
+
+/// Returns the only other balancer, if one of the two may continue alone. Heartbeats on the service
+/// network then keep a failure of the cluster network from causing two owners.
+pub(super) fn backup_path_peer(replica: &Replica) -> Option<NodeId> {
+    if let [only] = replica.config.peers[..]
+        && replica.own_state().is_none_or(|state| !state.is_former_member(only.id, only.address))
+    {
+        return Some(only.id);
+    }
+    let state =
+        replica.own_state().filter(|state| state.is_pair() || quorum_loss::may_continue_alone(replica))?;
+    let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer).map(|m| m.node.id);
+    let others: BTreeSet<NodeId> = balancers.filter(|id| *id != replica.raft_id.node()).collect();
+    others.first().copied().filter(|_| others.len() == 1)
+}
+
+/// Returns whether an entry that this node has not applied removes it, or adds a third node to its pair.
+fn has_unapplied_change_of_policy(replica: &Replica) -> bool {
+    let me = replica.raft_id;
+    let is_known = |id: u64| replica.applied_state.member(RaftId(id).node()).is_some();
+    replica.unapplied_entries().iter().any(|entry| {
+        conf_changes(entry).is_none_or(|all| {
+            all.into_iter().any(|(kind, id)| {
+                id == me.0 && kind == ConfChangeType::RemoveNode
+                    || !is_known(id) && replica.applied_state.is_pair()
+            })
+        })
+    })
 }
 
 /// Returns when this node must next check on an unreachable peer. The check may start a probe of
@@ -201,12 +271,17 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseStat
 /// Checks whether an operator may force this node into standalone mode.
 ///
 /// # Errors
-/// Fails if there are no other nodes, if one of them still sends heartbeats, if this node's promise
-/// not to vote has not expired, or if the store has failed.
+/// Fails if there are no other nodes, if one of them still sends heartbeats and a quorum may be
+/// possible, or if this node's promise not to vote has not expired.
 pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), RequestError> {
     let others = peers_dropped_by_forced_standalone(replica).map_err(RequestError::InvalidState)?;
     let (last, free) = {
         let lease_core = replica.lock_lease_state_machine();
+        if quorum_loss::lost_since(replica, &lease_core).is_some()
+            && lease_core.winning_node_and_log_history().is_none()
+        {
+            return Ok(());
+        }
         (
             node_with_latest_heartbeat(replica, &lease_core, &others),
             lease_core.may_vote(replica.now.monotonic),
@@ -219,11 +294,11 @@ pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), Reques
             replica.own_state().and_then(|state| state.member(id.node())).map(|m| m.node.name.clone());
         let name = member.unwrap_or_else(|| format!("node {}", id.node().0));
         return Err(RequestError::InvalidState(format!(
-            "{name} is reachable, or was a moment ago. Standalone mode can be forced only when all other \
-             nodes are unreachable on every network path"
+            "{name} is reachable, or was a moment ago. Standalone mode can be forced only when the \
+             reachable nodes have been without a quorum for some time"
         )));
     }
-    if !free || replica.pending_writes.has_failed() { Err(RequestError::Busy) } else { Ok(()) }
+    if free { Ok(()) } else { Err(RequestError::Busy) }
 }
 
 /// Starts a new Raft log history (timeline) in the replica's state, with this node as the only
@@ -239,10 +314,9 @@ pub(super) fn start_standalone_log_history(
     if let Some(copy) = replica.state_copies.best().filter(|_| replica.cluster_id == 0) {
         (replica.cluster_id, state) = (copy.cluster_id, (*copy.state).clone());
     }
-    let voters: BTreeSet<NodeId> = match replica.is_voter() {
-        true => replica.voters().map(RaftId::node).collect(),
-        false => state.members.iter().map(|m| m.node.id).collect(),
-    };
+    // The voters change, so only the members give every node the same order.
+    let voters: BTreeSet<NodeId> =
+        state.members.iter().map(|m| m.node.id).chain(replica.voters().map(RaftId::node)).collect();
     let known = replica.lock_lease_state_machine().highest_known_term();
     let known = known.max(replica.raft.raft.term).max(state.timeline);
     let node = replica.raft_id.node();
@@ -274,7 +348,7 @@ fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
 /// the peer must have shut down cleanly. After a restart, such a peer cannot own a group without
 /// this node.
 fn peer_droppable_for_standalone_mode(replica: &Replica) -> Option<RaftId> {
-    let peer = peer_of_pair(replica).filter(|_| !replica.pending_writes.has_failed())?;
+    let peer = peer_of_pair(replica).filter(|_| !replica.lock_lease_state_machine().is_removed())?;
     let may = match replica.config.two_node_partition_policy {
         TwoNodePartitionPolicy::Availability => true,
         TwoNodePartitionPolicy::Safety => {
@@ -378,9 +452,7 @@ fn peer_of_pair(replica: &Replica) -> Option<RaftId> {
     }?;
     // Ignore a third node that has only requested to join. Both voters must agree to admit it, so
     // an admission would appear in this node's Raft log.
-    let members = state.members.iter().map(|m| m.node.id);
-    let configured = replica.config.peers.iter().filter(|p| !state.is_node_replaced(p.id, p.address));
-    let third = members.chain(configured.map(|p| p.id)).any(|n| n != me && n != peer.node());
+    let third = state.members.iter().any(|m| m.node.id != me && m.node.id != peer.node());
     let is_balancer = state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);
     // This node cannot tell whether a membership change that it has not applied yet was committed.
     let may_change = replica
@@ -392,19 +464,24 @@ fn peer_of_pair(replica: &Replica) -> Option<RaftId> {
 
 /// Returns whether an entry would add or remove a third node, or remove this node.
 fn changes_members_other_than_peer(entry: &Entry, me: RaftId, peer: NodeId) -> bool {
-    use prost_raft::Message as _;
-    let changes = match entry.get_entry_type() {
-        EntryType::EntryNormal => return false,
-        EntryType::EntryConfChange => {
-            ConfChange::decode(entry.data.as_slice()).map(|c| vec![(c.get_change_type(), c.node_id)])
-        }
-        EntryType::EntryConfChangeV2 => ConfChangeV2::decode(entry.data.as_slice())
-            .map(|c| c.changes.iter().map(|s| (s.get_change_type(), s.node_id)).collect()),
-    };
-    changes.map_or(true, |all| {
+    conf_changes(entry).is_none_or(|all| {
         all.into_iter().any(|(kind, id)| {
             let node = RaftId(id).node();
             (node != me.node() && node != peer) || (id == me.0 && kind == ConfChangeType::RemoveNode)
         })
     })
+}
+
+/// Returns the changes of the Raft configuration in an entry, or `None` if it cannot be decoded.
+fn conf_changes(entry: &Entry) -> Option<Vec<(ConfChangeType, u64)>> {
+    use prost_raft::Message as _;
+    match entry.get_entry_type() {
+        EntryType::EntryNormal => Some(Vec::new()),
+        EntryType::EntryConfChange => {
+            ConfChange::decode(entry.data.as_slice()).ok().map(|c| vec![(c.get_change_type(), c.node_id)])
+        }
+        EntryType::EntryConfChangeV2 => ConfChangeV2::decode(entry.data.as_slice())
+            .ok()
+            .map(|c| c.changes.iter().map(|s| (s.get_change_type(), s.node_id)).collect()),
+    }
 }

@@ -67,9 +67,12 @@ impl LeadershipTransfer {
         replica: &mut Replica,
         leadership: &Leadership,
         director: &mut OwnershipDirector,
+        next_leader: Option<NodeId>,
     ) {
         let now = replica.now.monotonic;
-        let Some((target, since)) = self.target else { return self.begin(replica, leadership, director) };
+        let Some((target, since)) = self.target else {
+            return self.begin(replica, leadership, director, next_leader);
+        };
         if self.last_sent_transfer_message.is_some_and(|h| h.term == replica.raft.raft.term) {
             return;
         }
@@ -97,7 +100,13 @@ impl LeadershipTransfer {
         }
     }
 
-    fn begin(&mut self, replica: &mut Replica, leadership: &Leadership, director: &mut OwnershipDirector) {
+    fn begin(
+        &mut self,
+        replica: &mut Replica,
+        leadership: &Leadership,
+        director: &mut OwnershipDirector,
+        next_leader: Option<NodeId>,
+    ) {
         let now = replica.now.monotonic;
         let me = replica.raft_id.node();
         if replica.applied_state.index < leadership.term_start_index
@@ -108,29 +117,32 @@ impl LeadershipTransfer {
         }
         let lease_core = Arc::clone(&replica.lease_core);
         let held = lease_core.lock();
-        let Some(target) =
-            director.next_leader(&replica.applied_state, &held, me, leadership.leader_since, now)
-        else {
+        let Some(target) = next_leader.filter(|node| replica.voters().any(|id| id.node() == *node)) else {
             self.disk_latency_probe = None;
             return;
         };
-        let (is_shutting_down, live_nodes) =
-            (held.is_stepping_down(), held.peers().filter(|p| p.alive).map(|p| p.raft_id.0).collect());
+        // With two voters among more members, the cluster depends on both until the transfer is over.
+        let is_urgent = held.is_stepping_down()
+            || replica.conf_state.voters.len() == 2 && replica.applied_state.member_node_count() > 2;
+        let takes_part = |node| {
+            let attendance = held.attendance(node);
+            node == target || attendance.obstacle.is_none() && !attendance.is_too_far
+        };
+        let live_nodes = held.peers().filter(|p| takes_part(p.identity.id)).map(|p| p.raft_id.0).collect();
         drop(held);
-        if !self.disks_are_fast_enough(replica, is_shutting_down, &live_nodes) {
+        if !self.disks_are_fast_enough(replica, is_urgent, &live_nodes) {
             return;
         }
         director.record_leader_transfer(now);
         self.target = Some((target, now));
         let mut held = lease_core.lock();
         for g in replica.applied_state.groups.iter().filter(|g| g.owner == Some(me)) {
-            // The leader still owns a group here only if it is leaving and no other node can take
-            // the group.
+            // The leader still owns a group here only if it reaches no node that can take the group.
             held.revoke_group_lease(GroupOwnership { group: g.id, ownership_epoch: g.epoch }, now);
         }
         held.suspend_grants_except(Some(target));
         drop(held);
-        self.advance(replica, leadership, director);
+        self.advance(replica, leadership, director, next_leader);
     }
 
     /// Returns whether the voters' disks are fast enough for a leadership transfer. See
@@ -138,7 +150,7 @@ impl LeadershipTransfer {
     fn disks_are_fast_enough(
         &mut self,
         replica: &mut Replica,
-        is_shutting_down: bool,
+        is_urgent: bool,
         live_nodes: &BTreeSet<u64>,
     ) -> bool {
         let now = replica.now.monotonic;
@@ -153,12 +165,7 @@ impl LeadershipTransfer {
                 .filter(|id| **id == replica.raft_id.0 || live_nodes.contains(id));
             voters.all(has_entry) && raft.raft_log.committed >= entry
         };
-        match trial.evaluate_measurement(
-            is_shutting_down,
-            is_written,
-            replica.config.timing.lease_duration,
-            now,
-        ) {
+        match trial.evaluate_measurement(is_urgent, is_written, replica.config.timing.lease_duration, now) {
             DiskProbeOutcome::FastEnough => return true,
             DiskProbeOutcome::StartMeasurement if replica.raft.propose(Vec::new(), Vec::new()).is_ok() => {
                 trial.begin(replica.raft.raft.raft_log.last_index(), now);

@@ -4,7 +4,7 @@ use komainu_proto::domain::{NodeId, Role};
 
 use super::{GATEWAY_LOSS_FAILOVER_DELAY, MAX_FORWARDING_TABLE_LAG, OwnerCandidate, OwnershipDirector};
 use crate::api::SelfHealth;
-use crate::lease::LeaseStateMachine;
+use crate::lease::{LeaseStateMachine, VoteObstacle};
 use crate::state::{GroupState, State};
 use crate::time::Instant;
 
@@ -19,6 +19,24 @@ pub(super) struct OperationalBalancerStatus {
     reaches_gateway: bool,
     /// Whether this balancer and all other balancers have lost a link to backends.
     has_lost_backend_link: bool,
+}
+
+/// Returns whether a peer has no group and could not store the entry that assigns one. A node of a pair
+/// that prefers availability needs no disk for that.
+fn cannot_take_a_first_group(node: NodeId, state: &State, lease_core: &LeaseStateMachine) -> bool {
+    lease_core.attendance(node).obstacle == Some(VoteObstacle::CannotWrite)
+        && state.groups.iter().all(|group| group.owner != Some(node))
+        && !(state.is_pair()
+            && lease_core.voting_report_of(node).is_some_and(|report| report.continues_alone))
+}
+
+/// Returns whether this leader is a ready balancer, or is followed by one.
+pub(super) fn reaches_ready_balancer(state: &State, lease_core: &LeaseStateMachine) -> bool {
+    state.members.iter().filter(|m| m.node.role == Role::Balancer).any(|m| {
+        let is_reached = m.raft_id == lease_core.raft_id().0
+            || lease_core.peer(m.node.id).is_some_and(|p| p.alive && p.follows_leader);
+        is_reached && lease_core.health_of(m.node.id).is_some_and(SelfHealth::is_ready_for_every_group)
+    })
 }
 
 impl OwnershipDirector {
@@ -54,6 +72,7 @@ impl OwnershipDirector {
                 lease_core
                     .peer(m.node.id)
                     .filter(|p| p.alive && p.follows_leader && p.raft_id.0 == m.raft_id && !p.stepping_down)
+                    .filter(|_| !cannot_take_a_first_group(m.node.id, state, lease_core))
                     .map(|p| (p.health, p.installed_tables_log_index))
             };
             all.extend(known.map(|(health, installed)| (m.node.id, health, installed)));

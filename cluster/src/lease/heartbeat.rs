@@ -8,6 +8,7 @@ use komainu_proto::cluster as wire;
 use komainu_proto::domain::{BackendId, GroupId, Health, NodeId};
 use prost::Message as _;
 
+use super::voting_report::VotingReport;
 use crate::api::{HealthObservation, NodeIdentity, SelfHealth};
 use crate::ownership::GroupOwnership;
 use crate::raft::RaftId;
@@ -125,6 +126,8 @@ pub struct Heartbeat {
     pub is_starting_timeline: bool,
     /// Whether the sender does not vote, because a peer has revealed that its store is an old copy.
     pub is_store_outdated: bool,
+    /// Tells which nodes can form a quorum. Releases up to 0.7.0 do not send it.
+    pub voting: Option<VotingReport>,
 }
 
 /// Lets a node detect that a peer's log has diverged from its own.
@@ -216,8 +219,8 @@ impl Heartbeat {
         }
         if len > HEARTBEAT_MAX_BYTES {
             // If the heartbeat is too large, keep the leases and drop the data that only serves to
-            // detect duplicate node ids and restored disks.
-            (w.known, w.history) = (None, None);
+            // detect duplicate node ids, restored disks and absent voters.
+            (w.known, w.history, w.voting) = (None, None, None);
             len = w.encoded_len();
         }
         let mut kept = 0;
@@ -334,6 +337,7 @@ impl Heartbeat {
             copy: self.state_copy_index,
             starting: self.is_starting_timeline,
             outdated: self.is_store_outdated,
+            voting: self.voting.as_ref().map(VotingReport::to_wire),
         }
     }
 
@@ -438,6 +442,7 @@ impl Heartbeat {
             state_copy_index: w.copy,
             is_starting_timeline: w.starting,
             is_store_outdated: w.outdated,
+            voting: w.voting.map(VotingReport::from_wire),
         })
     }
 }
@@ -552,6 +557,15 @@ mod tests {
             }),
             max_format_version: formats::NEWEST_REPLICATION_FORMAT,
             store_write_count: 1 << 40,
+            voting: Some(VotingReport {
+                cannot_write: true,
+                has_quorum: true,
+                continues_alone: true,
+                members_out_of_contact: vec![NodeId(65_535); 15],
+                stranded_balancer: Some(NodeId(65_535)),
+                last_log_index: Some(1 << 40),
+                echo_delay: Duration::from_millis(250),
+            }),
             receiver_process_and_store_ids: Some(ReceiverProcessAndStoreIds {
                 instance_id: u64::MAX,
                 last_sent_at: Instant(u64::MAX),

@@ -33,6 +33,7 @@ use super::limits::{MAX_PEERS, WARNING_LIFETIME};
 use super::local_node::LocalNode;
 use super::peers::PeerTable;
 use crate::raft::RaftId;
+use crate::rules::SafetyRule;
 use crate::time::Instant;
 use crate::timing::Timing;
 
@@ -205,10 +206,15 @@ impl IdentityConflicts {
     ) -> bool {
         let from = beat.from.node();
         let same_cluster = beat.cluster_id != 0 && beat.cluster_id == own.cluster_id;
-        let Some(known) = beat.receiver_process_and_store_ids.filter(|_| same_cluster) else { return false };
-        if beat.is_leader {
+        let Some(known) = beat.receiver_process_and_store_ids else { return false };
+        // A node that was off while it was removed gives up its store when it meets the cluster again.
+        let has_only_copy = own.cluster_id == 0 && own.state_copy_index.is_some_and(|index| index > 0);
+        if beat.is_leader && (same_cluster || has_only_copy && !SafetyRule::RemovedStaysOut.is_disabled()) {
             self.removal_report_count =
                 if known.is_removed { self.removal_report_count.saturating_add(1) } else { 0 };
+        }
+        if !same_cluster {
+            return false;
         }
         if known.store_id == own.raft_id && known.store_write_count > self.store_write_count() {
             self.outdated_store.get_or_insert((own.raft_id, from));

@@ -1,6 +1,8 @@
 //! The lease state machine, which dispatches each input to the other lease modules and turns their
 //! decisions into outputs.
 
+mod attendance;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, NodeId};
 
+use self::attendance::{QuorumEvidence, reports_quorum};
 use super::all_active::{ActiveActiveForwardingConditions, ActiveActiveGroups};
 use super::death_notice::{DeathNotice, DeathNoticePublisher, PreparedDeathNotice};
 use super::follower::{FollowerState, LeaderProcess};
@@ -38,6 +41,7 @@ use crate::ownership::GroupOwnership;
 use crate::raft::RaftId;
 use crate::readiness::Readiness;
 use crate::rules::SafetyRule;
+use crate::state::formats::NEWEST_REPLICATION_FORMAT;
 use crate::time::Instant;
 use crate::timing::Timing;
 
@@ -84,6 +88,7 @@ pub struct LeaseStateMachine {
     rejected_peers: RejectedPeers,
     log_divergence_tracker: LogDivergenceTracker,
     rivals: Rivals,
+    quorum_evidence: QuorumEvidence,
     /// After a stall, this node does not campaign before this time.
     listens_until: Instant,
     /// The highest term that this node has used or heard of, on any timeline.
@@ -135,6 +140,7 @@ impl LeaseStateMachine {
             rejected_peers: RejectedPeers::default(),
             log_divergence_tracker: LogDivergenceTracker::default(),
             rivals: Rivals::default(),
+            quorum_evidence: QuorumEvidence::default(),
             listens_until: Instant::default(),
             highest_known_term: term,
             retired_tables_log_index: None,
@@ -426,6 +432,12 @@ impl LeaseStateMachine {
         self.liveness.record_store_failure(now);
     }
 
+    /// Records whether the disk rejects writes or does not complete them.
+    pub(crate) fn set_cannot_write(&mut self, cannot_write: bool, now: Instant) {
+        self.liveness.set_cannot_write(cannot_write, now);
+        self.peers.schedule_heartbeats();
+    }
+
     /// Sets the number of writes that the store contained when this process started.
     pub(crate) fn set_store_write_count_at_startup(&mut self, writes: u64) {
         self.identity_conflicts.set_store_write_count_at_startup(writes);
@@ -627,6 +639,7 @@ impl LeaseStateMachine {
         self.local_node.cluster_id = 0;
         self.local_node.chosen_founder_node = None;
         self.local_node.applied_index = 0;
+        self.local_node.last_log_index = None;
         self.local_node.history = None;
         self.local_node.is_starting_timeline = false;
         self.highest_known_term = self.highest_known_term();
@@ -1121,6 +1134,17 @@ impl LeaseStateMachine {
         self.peers.unsupported_command_reason(command, &self.local_node)
     }
 
+    /// Returns whether every member is known to read the replication format `format`.
+    pub(crate) fn can_every_member_read(&self, format: u8) -> bool {
+        self.peer_timings.own_format >= format
+            && self.peers.can_every_member_read(format, self.raft_id().node())
+    }
+
+    /// Returns whether this node follows a leader that has applied more of the log.
+    pub(crate) fn lags_behind_leader(&self) -> bool {
+        !self.is_leading() && self.local_node.applied_index < self.liveness.leader_applied_index()
+    }
+
     /// Returns how many pauses of this machine were detected since the process started.
     pub fn machine_pause_count(&self) -> u64 {
         self.pause_detector.detected_pause_count
@@ -1190,6 +1214,7 @@ impl LeaseStateMachine {
             self.end_all_leases();
         }
         self.highest_known_term = self.highest_known_term.max(beat.term).max(beat.raft_log_history_id);
+        self.quorum_evidence.observe_heartbeat(&beat, self.now);
         let is_on_other_timeline =
             has_cluster && beat.raft_log_history_id != self.log_divergence_tracker.own_log_history_id;
         if self.rivals.observe_heartbeat(&beat, is_on_other_timeline, process.0, &self.timing, self.now)
@@ -1230,6 +1255,7 @@ impl LeaseStateMachine {
         let (contact, grants, releases) =
             (beat.leader_contact_deadline, beat.lease_grants.clone(), beat.lease_release_requests.clone());
         let (applied, held, is_settled) = (beat.applied_index, beat.held_leases.clone(), beat.is_settled);
+        let has_quorum = reports_quorum(&beat);
         if !peer.accept_heartbeat(beat, self.now, peer_unreachable_timeout(&self.timing)) {
             return Err(HeartbeatIgnoreReason::Outdated);
         }
@@ -1244,6 +1270,7 @@ impl LeaseStateMachine {
             peer.resumed_after_heartbeat_gap = false;
             self.local_group_leases.reannounce_vips_taken_over_from(node, self.now, &mut self.outbox.queue);
         }
+        self.record_attendance(node);
         // Safety (promise rule): acknowledge a leader's heartbeat only if its term is current, and
         // always renew the promise not to vote at the same time.
         if leading
@@ -1252,6 +1279,9 @@ impl LeaseStateMachine {
         {
             self.stop_leading();
             self.liveness.set_leader_applied_index(applied);
+            if has_quorum {
+                self.quorum_evidence.record_own(self.now);
+            }
             if self.follower_state.accept_heartbeat(
                 (from, term),
                 LeaderProcess {
@@ -1427,10 +1457,9 @@ impl LeaseStateMachine {
             }
             DivergedLogAction::ReplyOnly => {}
         }
-        if !beat.is_reply
-            && let Some(peer) = self.peers.get_mut(node)
-        {
-            peer.reply_due = true;
+        // The sender may have been removed, and learns that only after it has given up its timeline.
+        if !beat.is_reply && self.peers.ensure_capacity_for_peer(node, self.now) {
+            self.peers.get_or_insert_peer(node, beat.identity.address).reply_due = true;
         }
     }
 }
@@ -1462,6 +1491,9 @@ impl LeaseStateMachine {
         let peer = self.peers.get_mut(to).expect("heartbeats are only scheduled for known peers");
         if beat.is_settled && beat.leader_contact_deadline.is_some() {
             beat.contact_stamp_received_at = peer.last_heartbeat.as_ref().map(|h| h.received_at);
+        }
+        if let Some((report, received)) = beat.voting.as_mut().zip(peer.last_heartbeat.as_ref()) {
+            report.echo_delay = self.now.duration_since(received.received_at);
         }
         peer.last_sent_at = self.now;
         beat.is_reply = !peer.heartbeat_due;
@@ -1555,6 +1587,7 @@ impl LeaseStateMachine {
             state_copy_index: self.local_node.state_copy_index.filter(|_| self.local_node.cluster_id == 0),
             is_starting_timeline: self.local_node.is_starting_timeline,
             is_store_outdated: self.is_store_outdated(),
+            voting: (self.peer_timings.own_format == NEWEST_REPLICATION_FORMAT).then(|| self.voting_report()),
         }
     }
 }
@@ -1685,6 +1718,7 @@ impl LeaseStateMachine {
         if let Some(l) = &mut self.leader_state {
             l.renew_lease(self.local_node.raft_id, &self.timing, now);
             if l.may_grant_leases(now) {
+                self.quorum_evidence.record_own(now);
                 let (end, me) = (l.lease_expires_at, self.local_node.identity.id);
                 self.local_group_leases.extend_leader_contact(end);
                 self.all_active_groups.extend_leader_contact(end);
@@ -1750,19 +1784,17 @@ impl LeaseStateMachine {
         self.all_active_groups.refresh_lease_deadlines(&facts, &self.timing, self.now);
     }
 
-    /// Checks once per heartbeat interval whether the store has failed or a thread has stalled. In
+    /// Checks once per heartbeat interval whether the disk is broken or a thread has stalled. In
     /// that state, this node would keep renewing leases without making any decisions. It therefore
     /// stops leading and asks for its groups to be moved.
     ///
     /// It does so only if the other voters form a quorum. Otherwise, as in a pair, continuing to
     /// serve is the better option.
     fn check_liveness(&mut self) {
-        let failed = self.liveness.has_store_failed(self.leader_state.is_some(), self.now);
-        if (failed || self.liveness.is_raft_stalled(self.now)) && self.others_form_quorum() {
+        let is_stuck =
+            self.liveness.is_disk_broken(true, self.now) || self.liveness.is_raft_stalled(self.now);
+        if is_stuck && self.others_form_quorum() {
             self.stop_leading();
-            if failed {
-                self.set_stepping_down(true);
-            }
         }
         self.liveness.track_forwarding_table_lag(
             self.local_group_leases.installed_tables_log_index(),

@@ -9,7 +9,7 @@
 //! | the Raft thread stalls in a write | `Liveness::record_raft_progress` is not called | a leader steps down; an owner becomes ineligible |
 //! | the tasks that run health checks and publish state stall | `Liveness::record_async_task_progress` is not called | an owner becomes ineligible |
 //! | the table installer, or a step before it, stalls | the tables lag behind the leader's state and behind another balancer's tables | an owner becomes ineligible |
-//! | the store fails | a write returns an error | a leader steps down; an owner asks for its groups to be moved |
+//! | the disk breaks | a write or a test write fails or hangs | a leader steps down; an owner becomes ineligible |
 //!
 //! Leaders of every release understand ineligibility: they move the group to an eligible balancer,
 //! or leave it in place if there is none. The node becomes eligible again as soon as the stalled
@@ -32,6 +32,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node steps down this long after its store has failed. A leader waits twice as long. The extra
 /// time lets the leader learn whether the other nodes' stores have failed too.
 const STORE_FAILURE_STEP_DOWN_DELAY: Duration = Duration::from_secs(1);
+/// A node whose store has not failed waits this much longer, because its disk may recover. The other
+/// nodes may share that storage, and need this time to find that their disks hang too.
+const DISK_RECOVERY_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Tracks when each component that applies changes last made progress.
 #[derive(Debug)]
@@ -42,6 +45,8 @@ pub(super) struct Liveness {
     async_tasks_last_ran_at: Option<Instant>,
     /// The time at which a write to the Raft store first failed.
     store_failed_at: Option<Instant>,
+    /// Since when the disk has rejected writes or has not completed them.
+    cannot_write_since: Option<Instant>,
     /// The log index that the leader last reported as applied.
     leader_applied_index: u64,
     /// Set while the local forwarding tables are out of date. It holds the Raft log index that the
@@ -61,6 +66,7 @@ impl Liveness {
             raft_progress_at: now,
             async_tasks_last_ran_at: None,
             store_failed_at: None,
+            cannot_write_since: None,
             leader_applied_index: 0,
             forwarding_table_lag: None,
             reported_health: SelfHealth::default(),
@@ -88,6 +94,15 @@ impl Liveness {
         self.store_failed_at.get_or_insert(now);
     }
 
+    /// Records whether the disk rejects writes or does not complete them.
+    pub(super) fn set_cannot_write(&mut self, cannot_write: bool, now: Instant) {
+        self.cannot_write_since = cannot_write.then_some(now);
+    }
+
+    pub(super) fn cannot_write(&self) -> bool {
+        self.cannot_write_since.is_some()
+    }
+
     /// Records the health of this node's links, gateway and data path.
     pub(super) fn set_reported_health(&mut self, health: SelfHealth) {
         self.reported_health = SelfHealth { readiness: self.reported_health.readiness.take(), ..health };
@@ -113,10 +128,13 @@ impl Liveness {
         (self.leader_applied_index, self.forwarding_table_lag) = (0, None);
     }
 
-    /// Returns whether the store failed so long ago that this node should step down.
-    pub(super) fn has_store_failed(&self, leads: bool, now: Instant) -> bool {
+    /// Returns whether the disk broke so long ago that this node should step down.
+    pub(super) fn is_disk_broken(&self, leads: bool, now: Instant) -> bool {
         let wait = if leads { STORE_FAILURE_STEP_DOWN_DELAY * 2 } else { STORE_FAILURE_STEP_DOWN_DELAY };
         self.store_failed_at.is_some_and(|at| now.duration_since(at) >= wait)
+            || self
+                .cannot_write_since
+                .is_some_and(|at| now.duration_since(at) >= wait + DISK_RECOVERY_TIMEOUT)
     }
 
     /// Returns whether the Raft thread has stalled.
@@ -162,6 +180,9 @@ impl Liveness {
         if since(self.raft_progress_at) {
             // If the other voters are not a quorum, they cannot reassign this node's groups.
             return others_form_quorum.then_some("the thread that writes to disk is stalled");
+        }
+        if others_form_quorum && self.is_disk_broken(false, now) {
+            return Some("the disk does not accept writes");
         }
         if self.async_tasks_last_ran_at.is_some_and(since) {
             return Some("health checks and other background tasks are stalled");

@@ -27,6 +27,8 @@ pub(super) struct LocalNode {
     pub(super) stepping_down: bool,
     /// Log index up to which the replicated state is applied.
     pub(super) applied_index: u64,
+    /// The index of the last log entry, as of the last time that the Raft thread ran its timers.
+    pub(super) last_log_index: Option<u64>,
     /// Identifies the history up to `applied_index`.
     pub(super) history: Option<HistoryDigest>,
     /// See [`super::Heartbeat::state_copy_index`].
@@ -51,6 +53,7 @@ impl LocalNode {
             chosen_founder_node: None,
             stepping_down: false,
             applied_index: 0,
+            last_log_index: None,
             history: None,
             state_copy_index: None,
             is_starting_timeline: false,

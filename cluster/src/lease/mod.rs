@@ -105,6 +105,7 @@
 //! |---|---|
 //! | [`local_node`] | the data about this node that every heartbeat carries |
 //! | [`peers`] | the other nodes and their latest heartbeats |
+//! | [`contact`], [`voting_report`] | which nodes could form a quorum |
 //! | [`pacing`] | fewer heartbeats and wake-ups while nothing happens |
 //! | [`follower`] | the leader that this node follows, and this node's promises |
 //! | [`leader`] | the leader lease and the grants made under it |
@@ -113,7 +114,7 @@
 //! | [`peer_timing`] | working with nodes that have other timing settings |
 //! | [`all_active`] | forwarding for `all_active` groups |
 //! | [`health_results`] | local health check results that differ from the replicated health states |
-//! | [`liveness`] | detection of stalled threads and of a failed store |
+//! | [`liveness`] | detection of stalled threads and of a broken disk |
 //! | [`pause`] | detection of a machine that was paused together with its clock |
 //! | [`identity_conflicts`] | detection of cloned nodes and of nodes restored to an earlier state |
 //! | [`rejected_peers`] | nodes whose heartbeats are rejected, and the reasons |
@@ -125,6 +126,7 @@
 #![allow(rustdoc::private_intra_doc_links, reason = "the safety argument names the code of each rule")]
 
 pub(crate) mod all_active;
+mod contact;
 mod death_notice;
 mod follower;
 mod health_results;
@@ -147,8 +149,10 @@ mod tenure;
 #[cfg(test)]
 mod tests;
 mod timeline;
+mod voting_report;
 
 pub use crate::ownership::GroupOwnership;
+pub use contact::{Attendance, VoteObstacle};
 pub use death_notice::{DEATH_NOTICE_MAX_BYTES, DeathNotice, PreparedDeathNotice};
 pub use heartbeat::{
     HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, HistoryDigest, LeaderContactDeadline,
@@ -161,3 +165,4 @@ pub use output::Output;
 pub use peers::PeerView;
 pub use rejected_peers::DecryptFailure;
 pub use tenure::{GroupTenure, TenureChange, TenureEnd};
+pub use voting_report::VotingReport;

@@ -174,6 +174,7 @@ fn has_same_status(a: &Heartbeat, b: &Heartbeat) -> bool {
         state_copy_index,
         is_starting_timeline,
         is_store_outdated,
+        voting,
         // This changes only together with `applied_index`.
         history: _,
         // These never change within a process.
@@ -202,6 +203,7 @@ fn has_same_status(a: &Heartbeat, b: &Heartbeat) -> bool {
         && *is_forwarding_active_active == b.is_forwarding_active_active
         && (*state_copy_index, *is_starting_timeline) == (b.state_copy_index, b.is_starting_timeline)
         && *is_store_outdated == b.is_store_outdated
+        && voting.as_ref().zip(b.voting.as_ref()).is_none_or(|(a, b)| a.has_same_status(b))
         && *health == b.health
         && *released_groups == b.released_groups
         && held_leases.iter().map(|held| held.0).eq(b.held_leases.iter().map(|held| held.0))

@@ -8,6 +8,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role};
 
+use super::contact::Contact;
 use super::heartbeat::{Heartbeat, HeartbeatAck, HistoryDigest, LeaderContactDeadline};
 use super::limits::MAX_PEERS;
 use super::local_node::LocalNode;
@@ -104,6 +105,7 @@ pub(super) struct Peer {
     /// The last backend whose health check result was sent to this peer. The next heartbeat
     /// continues after that backend.
     pub(super) last_sent_check_result_backend: BackendId,
+    pub(super) contact: Contact,
     /// The IDs of the peer's processes that are known to have exited, oldest first.
     exited_process_ids: VecDeque<u64>,
 }
@@ -144,6 +146,7 @@ impl Peer {
             last_sent_leader_contact_deadline: Instant::default(),
             resumed_after_heartbeat_gap: false,
             last_sent_check_result_backend: BackendId(0),
+            contact: Contact::default(),
             exited_process_ids: VecDeque::new(),
         }
     }
@@ -439,15 +442,23 @@ impl PeerTable {
         (!peer.last_heartbeat.as_ref().is_some_and(is_recent)).then_some(peer.id)
     }
 
-    /// Returns whether the other voters can form a quorum. A voter counts only if it is alive and
-    /// not shutting down.
+    /// Returns whether the other voters can form a quorum. A voter counts only if it is alive, can
+    /// write, is not shutting down, and is in contact with the one that would lead.
     pub(super) fn others_form_quorum(&self, voters: &[RaftId], me: RaftId, now: Instant) -> bool {
-        let is_available = |id: &&RaftId| {
-            let alive = self.get(id.node()).filter(|p| p.is_alive(now, self.peer_unreachable_timeout));
-            let newest = alive.and_then(|p| p.last_heartbeat.as_ref());
-            **id != me && newest.is_some_and(|h| h.heartbeat.from == **id && !h.heartbeat.stepping_down)
+        let available = || {
+            voters.iter().filter(|id| **id != me).filter_map(|id| {
+                let alive = self.get(id.node()).filter(|p| p.is_alive(now, self.peer_unreachable_timeout))?;
+                let beat = &alive.last_heartbeat.as_ref()?.heartbeat;
+                let cannot_write = beat.voting.as_ref().is_some_and(|report| report.cannot_write);
+                Some(beat).filter(|beat| beat.from == *id && !beat.stepping_down && !cannot_write)
+            })
         };
-        voters.iter().filter(is_available).count() > voters.len() / 2
+        let misses = |a: &Heartbeat, b: &Heartbeat| {
+            a.voting.as_ref().is_some_and(|report| report.members_out_of_contact.contains(&b.from.node()))
+        };
+        available().any(|next| {
+            available().filter(|v| !misses(next, v) && !misses(v, next)).count() > voters.len() / 2
+        })
     }
 
     /// Returns whether other balancers are alive and none of them has installed the forwarding
@@ -466,17 +477,26 @@ impl PeerTable {
         heard.find(|(_, identity)| identity.name == own.identity.name).map(|(id, _)| id)
     }
 
+    /// Returns whether every other member is known to read the replication format `format`.
+    pub(super) fn can_every_member_read(&self, format: u8, me: NodeId) -> bool {
+        self.members.iter().filter(|id| **id != me).all(|id| self.can_read(*id, format))
+    }
+
+    fn can_read(&self, id: NodeId, format: u8) -> bool {
+        let reported = self.last_heartbeat(id).map(|h| h.heartbeat.max_format_version);
+        reported.or_else(|| self.member_formats.get(&id).copied()).is_some_and(|known| known >= format)
+    }
+
     /// Returns the reason why an encoded command cannot be replicated yet, or `None` if every
     /// member can decode it. A member that cannot decode a committed command would have to stop.
     pub(super) fn unsupported_command_reason(&self, command: &[u8], own: &LocalNode) -> Option<String> {
         let format = command.first().copied().filter(|format| *format > formats::FIRST_REPLICATION_FORMAT)?;
         let others = self.members.iter().filter(|id| **id != own.identity.id);
-        let lacking = others.filter_map(|id| match self.last_heartbeat(*id) {
-            Some(h) if h.heartbeat.max_format_version >= format => None,
-            Some(h) => Some(format!("{} ({})", h.heartbeat.identity.name, h.heartbeat.version)),
-            None if self.member_formats.get(id).is_some_and(|known| *known >= format) => None,
-            None => Some(format!("node {} (no heartbeat since this node started)", id.0)),
-        });
+        let lacking =
+            others.filter(|id| !self.can_read(**id, format)).map(|id| match self.last_heartbeat(*id) {
+                Some(h) => format!("{} ({})", h.heartbeat.identity.name, h.heartbeat.version),
+                None => format!("node {} (no heartbeat since this node started)", id.0),
+            });
         let lacking: Vec<String> = lacking.collect();
         (!lacking.is_empty()).then(|| {
             let what = Command::first_unsupported_setting(command, format - 1).unwrap_or_default();

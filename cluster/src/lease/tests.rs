@@ -54,6 +54,8 @@ pub(super) fn test_node(n: u64) -> LeaseStateMachine {
         election_seed: 1,
         raft_id_random_part: 7,
         two_node_partition_policy: crate::pair::TwoNodePartitionPolicy::Safety,
+        no_quorum_policy: Default::default(),
+        absence_timeout: Timing::default().absence_timeout(),
     };
     let mut p = LeaseStateMachine::new(&config, test_raft_id(n), 1, 3, 0, at_ms(0));
     p.set_self_health(SelfHealth { links_up: true, is_forwarding: true, ..SelfHealth::default() });

@@ -32,6 +32,8 @@ pub(super) enum Event {
     Readiness(Arc<Readiness>),
     /// All writes up to this sequence number are on disk, or a write failed.
     WriteCompleted(Result<u64, StoreError>),
+    /// A test write has completed or failed.
+    DiskTested(Result<(), StoreError>),
     /// The message stream to a node failed.
     PeerUnreachable(NodeId),
     /// An operator forces this node into standalone mode.

@@ -106,6 +106,7 @@ pub(crate) trait ClusterOperations: Send + Sync {
     fn report_network_probe(&self, probe: ProbeResult);
     fn report_health_check_results(&self, observations: Vec<HealthObservation>);
     fn set_self_health(&self, health: SelfHealth);
+    fn set_has_arbiter(&self, has_arbiter: bool);
     fn set_readiness(&self, readiness: Arc<Readiness>);
     /// Reports that the data path has installed new forwarding tables.
     fn notify_tables_installed(&self);
@@ -283,6 +284,11 @@ impl ClusterHandle {
     /// Reports this node's eligibility to own a group.
     pub fn set_self_health(&self, health: SelfHealth) {
         self.operations.set_self_health(health);
+    }
+
+    /// Reports whether this node has a gateway to probe before it enters standalone mode.
+    pub fn set_has_arbiter(&self, has_arbiter: bool) {
+        self.operations.set_has_arbiter(has_arbiter);
     }
 
     /// Reports this node's readiness for each group.
@@ -487,6 +493,8 @@ mod tests {
 
         fn set_self_health(&self, _: SelfHealth) {}
 
+        fn set_has_arbiter(&self, _: bool) {}
+
         fn set_readiness(&self, _: Arc<Readiness>) {}
 
         fn notify_tables_installed(&self) {}
@@ -534,6 +542,7 @@ mod tests {
             pair_status: TwoNodeClusterStatus::unpaired("a test"),
             warnings: Vec::new(),
             log_has_busy_backend: false,
+            redundancy: BTreeMap::new(),
             state_copy: None,
             has_lost_state: false,
             unmerged_states: Vec::new(),

@@ -22,7 +22,7 @@ use super::clock;
 use super::critical_threads::{AbortOnPanic, enable_realtime_scheduling};
 use super::event::Event;
 use super::event_queue::EventSender;
-use super::settings::BackupHeartbeatPath;
+use super::settings::BackupRoute;
 use super::stalls::{StallCounters, StallDetector};
 use super::waker::Waker;
 use crate::api::{LeaseUpdate, SharedDataPath};
@@ -71,7 +71,7 @@ pub(super) struct HeartbeatThread {
     /// Lease duration.
     pub(super) lease_duration: Duration,
     /// The second heartbeat path of a two-node cluster, which runs over the service network.
-    pub(super) backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
+    pub(super) backup_route: Option<Arc<BackupRoute>>,
     /// The shared memory and the cipher for this process's exit notification, which is prepared in
     /// advance. Most prepared notifications are never sent, so their nonce counters are useless for
     /// replay protection. They therefore need a separate cipher.
@@ -99,13 +99,13 @@ impl HeartbeatThread {
                 let _ = self.raft_event_sender.try_send(Event::HeartbeatStalled(time));
             }
             let wait = deadline.duration_since(now);
-            let second = self.backup_heartbeat_path.as_ref().map_or(self.waker.as_fd(), |path| path.fd());
+            let second = self.backup_route.as_ref().map_or(self.waker.as_fd(), |route| route.path.fd());
             let mut fds = [
                 PollFd::new(self.socket.as_fd(), PollFlags::POLLIN),
                 PollFd::new(self.waker.as_fd(), PollFlags::POLLIN),
                 PollFd::new(second, PollFlags::POLLIN),
             ];
-            let watched = if self.backup_heartbeat_path.is_some() { 3 } else { 2 };
+            let watched = if self.backup_route.is_some() { 3 } else { 2 };
             // A signal or a spurious wake-up is harmless: the next iteration checks what is due.
             if ppoll(&mut fds[..watched], Some(TimeSpec::from_duration(wait)), None).is_ok()
                 && fds[1].revents().is_none_or(|events| !events.is_empty())
@@ -131,7 +131,7 @@ impl HeartbeatThread {
                 Err(_) => {}
             }
         }
-        if let Some(path) = &self.backup_heartbeat_path {
+        if let Some(path) = self.backup_route.as_ref().map(|route| &route.path) {
             for _ in 0..MAX_DATAGRAMS_PER_BATCH {
                 let Some((len, station)) = path.receive(buffer) else { break };
                 if self.handle_datagram(guards, BACKUP_PATH_PLACEHOLDER_ADDRESS, &buffer[..len]) {
@@ -288,8 +288,8 @@ impl HeartbeatThread {
                 let sealed = self.cipher.encrypt(MessageKind::Heartbeat, &receiver_aad(to), &bytes);
                 // Do not retry: a late heartbeat is useless.
                 let _ = self.socket.send_to(&sealed, address);
-                if let Some(path) = &self.backup_heartbeat_path {
-                    path.send(&sealed);
+                if let Some(route) = &self.backup_route {
+                    route.send(to, &sealed);
                 }
             }
             Output::DeathNotice(death_notice) => self.store_death_notice(&death_notice),
@@ -343,8 +343,8 @@ impl HeartbeatThread {
                 let sealed = self.cipher.encrypt(MessageKind::DeathNotice, &receiver_aad(node), &plain);
                 // Ignore errors: the network may be back for the next attempt.
                 let _ = self.socket.send_to(&sealed, to);
-                if let Some(path) = &self.backup_heartbeat_path {
-                    path.send(&sealed);
+                if let Some(route) = &self.backup_route {
+                    route.send(node, &sealed);
                 }
             }
         }

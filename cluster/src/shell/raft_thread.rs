@@ -19,7 +19,7 @@ use super::event_queue::EventReceiver;
 use super::heartbeat_thread::receiver_aad;
 use super::last_good_writer::LastGoodStateWriter;
 use super::observation_queue::HealthCheckResultQueue;
-use super::settings::PairSettings;
+use super::settings::BackupRoute;
 use super::streams::RaftStreams;
 use super::view::ClusterView;
 use super::view_builder::ClusterViewBuilder;
@@ -42,8 +42,8 @@ const CHECK_RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum sleep of the Raft thread, so that the cluster status shows unreachable nodes promptly. It
 /// does not apply to a quiet cluster, in which the heartbeat thread reports the first late heartbeat.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
-/// How long a graceful shutdown waits for other nodes to take over.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a graceful shutdown waits for other nodes to take over, apart from changes of voters.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much longer a shutdown may wait while a cloud provider's API moves the VIPs to the new
 /// owner. Most providers are faster.
 const CLOUD_VIP_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -74,8 +74,11 @@ pub(super) struct RaftThread {
     pub(super) logged_warnings: Vec<Warning>,
     /// The error that made the store reject all further writes, if any.
     pub(super) store_error: Option<String>,
-    /// Settings for a two-node cluster without a witness.
-    pub(super) pair_settings: PairSettings,
+    /// The error of the newest test write, if it has failed.
+    pub(super) disk_test_error: Option<String>,
+    pub(super) backup_route: Option<Arc<BackupRoute>>,
+    /// How long a graceful shutdown may take.
+    pub(super) stop_timeout: Duration,
     /// Signals whether the service network needs to be probed.
     pub(super) network_probe_needed: watch::Sender<bool>,
     /// Reply channels of the requests in progress.
@@ -146,7 +149,7 @@ impl RaftThread {
                 was_active |= !is_periodic_event(&event);
                 let event = match event {
                     Event::StepDown(answer) => {
-                        let until = || (clock::monotonic_now().saturating_add(STOP_TIMEOUT), Vec::new());
+                        let until = || (clock::monotonic_now().saturating_add(self.stop_timeout), Vec::new());
                         stepping_down.get_or_insert_with(until).1.push(answer);
                         self.raft_core.lease_core().lock().set_stepping_down(true);
                         continue;
@@ -154,7 +157,7 @@ impl RaftThread {
                     event => event,
                 };
                 if let Event::Stop = event {
-                    stop_at.get_or_insert(clock::monotonic_now().saturating_add(STOP_TIMEOUT));
+                    stop_at.get_or_insert(clock::monotonic_now().saturating_add(self.stop_timeout));
                     self.raft_core.lease_core().lock().set_stepping_down(true);
                 }
                 self.handle_event(event);
@@ -210,11 +213,14 @@ impl RaftThread {
                     Err(failure) => _ = answer.send(Err(failure)),
                 }
             }
-            Event::WriteCompleted(Ok(number)) => {
-                self.raft_core.handle_writes_persisted(number, now);
-                for forced in self.force_standalone_replies.extract_if(.., |f| f.write_seq <= number) {
-                    let _ = forced.reply_channel.send(Ok(forced.outcome));
+            Event::WriteCompleted(Ok(number)) => self.raft_core.handle_writes_persisted(number, now),
+            Event::DiskTested(result) => {
+                self.raft_core.handle_disk_test_result(result.is_ok(), now);
+                let error = result.err().map(|error| error.to_string());
+                if let Some(error) = error.as_ref().filter(|_| self.disk_test_error.is_none()) {
+                    tracing::error!("{error}");
                 }
+                self.disk_test_error = error;
             }
             Event::WriteCompleted(Err(e)) => self.handle_store_failure(&e),
             Event::ProbeCompleted(probe) => self.raft_core.handle_network_probe_result(probe, now),
@@ -276,8 +282,8 @@ impl RaftThread {
                         // Send errors count as packet loss: Raft retransmits the message if it is
                         // still needed.
                         let _ = self.socket.send_to(&sealed, address);
-                        if let Some(path) = &self.pair_settings.backup_heartbeat_path {
-                            path.send(&sealed);
+                        if let Some(route) = &self.backup_route {
+                            route.send(to, &sealed);
                         }
                     }
                     if matches!(via, RaftTransport::Stream | RaftTransport::DatagramAndStream)
@@ -292,42 +298,50 @@ impl RaftThread {
                 }
                 Output::RequestDone { ticket, result } => {
                     if let Some(answer) = self.reply_channels.remove(&ticket) {
-                        let result = match (&self.store_error, result) {
-                            (Some(why), Err(RequestError::Busy)) => {
-                                Err(RequestError::StoreFailed(why.clone()))
-                            }
+                        let result = match (self.write_error(), result) {
+                            (Some(why), Err(RequestError::Busy)) => Err(RequestError::StoreFailed(why)),
                             (_, result) => result,
                         };
                         // The caller may have stopped waiting.
                         let _ = answer.send(result);
                     }
                 }
-                Output::StateChanged => self.peer_raft_streams.set_peers(&self.raft_core.other_members()),
+                Output::StateChanged => {
+                    self.peer_raft_streams.set_peers(&self.raft_core.other_members());
+                    if let Some(route) = &self.backup_route {
+                        route.set_peer(self.raft_core.backup_path_peer());
+                    }
+                }
+                Output::TestDisk => self.store_writer.test_disk(),
                 Output::ProbeServiceNetwork { enabled: on } => _ = self.network_probe_needed.send_replace(on),
                 Output::SaveLastGoodState(copy) => self.last_good_state_writer.save(copy),
             }
         }
+        for forced in
+            self.force_standalone_replies.extract_if(.., |f| self.raft_core.is_write_complete(f.write_seq))
+        {
+            let _ = forced.reply_channel.send(Ok(forced.outcome));
+        }
         was_active
     }
 
-    /// Handles a failed disk write. The write is never reported as persisted. This node therefore
-    /// sends no vote or acknowledgement that depends on the write.
+    /// Returns why this node cannot store a change, if it cannot.
+    fn write_error(&self) -> Option<String> {
+        let name = &self.cluster_view_builder.local_node.name;
+        self.store_error.clone().or_else(|| {
+            let why = self.disk_test_error.as_deref().unwrap_or("the disk does not complete writes");
+            self.raft_core.bypasses_disk().then(|| format!("node {name}: {why}"))
+        })
+    }
+
+    /// Handles a failed disk write. The write is never reported as persisted.
     fn handle_store_failure(&mut self, error: &StoreError) {
         self.raft_core.handle_store_failed(clock::read_clocks());
-        for forced in self.force_standalone_replies.drain(..) {
-            let _ = forced.reply_channel.send(Err(RequestError::StoreFailed(error.to_string())));
-        }
         let mut notes = lock_or_panic(&self.warnings);
         if matches!(error, StoreError::EarlierWriteFailed(_)) {
             return;
         }
         self.store_error = Some(format!("node {}: {error}", self.cluster_view_builder.local_node.name));
-        if self.raft_core.voters().count() == 1 {
-            // There is no other voter that could complete the pending requests.
-            for (_, answer) in self.reply_channels.drain() {
-                let _ = answer.send(Err(RequestError::OutcomeUnknown));
-            }
-        }
         let note = Warning::StoreFailed { reason: error.to_string() };
         tracing::error!("{note}");
         notes.push(note);
@@ -362,7 +376,7 @@ impl RaftThread {
 /// Returns whether an idle cluster produces this event regularly.
 fn is_periodic_event(event: &Event) -> bool {
     match event {
-        Event::Wakeup | Event::HealthResultsQueued => true,
+        Event::Wakeup | Event::HealthResultsQueued | Event::DiskTested(Ok(())) => true,
         Event::RaftMessage(message) => is_raft_heartbeat(message),
         _ => false,
     }

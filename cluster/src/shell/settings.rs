@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use komainu_proto::domain::NodeId;
@@ -13,7 +14,7 @@ use crate::api::NodeIdentity;
 use crate::core::Peer;
 use crate::death_notice::DeathNoticeMemory;
 use crate::encryption::{ClusterKey, KeyError};
-use crate::pair::TwoNodePartitionPolicy;
+use crate::pair::{NoQuorumPolicy, TwoNodePartitionPolicy};
 use crate::store::StoreError;
 use crate::timing::{Timing, TimingError};
 
@@ -40,20 +41,25 @@ pub struct ClusterNodeSettings {
     pub extra_grpc_routes: Routes,
 }
 
-/// Settings for a two-node cluster without a witness.
+/// Settings for standalone mode.
 #[derive(Clone)]
 pub struct PairSettings {
-    /// What this node does when its peer is unreachable.
+    /// What this node does when its only peer is unreachable.
     pub peer_loss_policy: TwoNodePartitionPolicy,
-    /// A second network path between the two nodes. Without it, they use only the cluster network.
+    /// What this node does without a quorum in a larger cluster.
+    pub no_quorum_policy: NoQuorumPolicy,
+    /// A second network path between two balancers. Without it, they use only the cluster network.
     pub backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
 }
 
 impl PairSettings {
-    /// Returns the settings for a node that is not part of a two-node cluster. Such a node never
-    /// enters standalone mode automatically.
+    /// Returns the settings for a node that never enters standalone mode automatically.
     pub fn for_unpaired_node() -> PairSettings {
-        PairSettings { peer_loss_policy: TwoNodePartitionPolicy::Safety, backup_heartbeat_path: None }
+        PairSettings {
+            peer_loss_policy: TwoNodePartitionPolicy::Safety,
+            no_quorum_policy: NoQuorumPolicy::Wait,
+            backup_heartbeat_path: None,
+        }
     }
 }
 
@@ -62,6 +68,7 @@ impl std::fmt::Debug for PairSettings {
         let second = self.backup_heartbeat_path.is_some();
         f.debug_struct("PairSettings")
             .field("policy", &self.peer_loss_policy)
+            .field("no_quorum_policy", &self.no_quorum_policy)
             .field("second_path", &second)
             .finish()
     }
@@ -79,6 +86,30 @@ pub trait BackupHeartbeatPath: Send + Sync {
     fn receive(&self, buffer: &mut [u8]) -> Option<(usize, [u8; 6])>;
     /// Records the peer's MAC address. The caller takes it from an authenticated datagram.
     fn record_peer_mac(&self, station: [u8; 6]);
+}
+
+/// A backup heartbeat path, together with the node that it leads to.
+pub(super) struct BackupRoute {
+    pub(super) path: Arc<dyn BackupHeartbeatPath>,
+    /// The ID of the other balancer, or 0 while the cluster does not need the path.
+    peer: AtomicU64,
+}
+
+impl BackupRoute {
+    pub(super) fn new(path: Arc<dyn BackupHeartbeatPath>, peer: Option<NodeId>) -> Self {
+        BackupRoute { path, peer: AtomicU64::new(peer.map_or(0, |node| node.0)) }
+    }
+
+    pub(super) fn set_peer(&self, peer: Option<NodeId>) {
+        self.peer.store(peer.map_or(0, |node| node.0), Ordering::Relaxed);
+    }
+
+    /// Sends a copy of a datagram, if the path leads to its receiver.
+    pub(super) fn send(&self, to: NodeId, datagram: &[u8]) {
+        if self.peer.load(Ordering::Relaxed) == to.0 {
+            self.path.send(datagram);
+        }
+    }
 }
 
 /// Handles queries from other nodes about this node's data path (counters, flows, traces).

@@ -27,9 +27,9 @@ use super::listener::IncomingConnections;
 use super::observation_queue::HealthCheckResultQueue;
 use super::own_ports::ListenerConnectionFilter;
 use super::promise_file::record_promise_duration;
-use super::raft_thread::RaftThread;
+use super::raft_thread::{RaftThread, STOP_TIMEOUT};
 use super::server::PeerService;
-use super::settings::{ClusterNodeSettings, PeerQueryHandler, StartError};
+use super::settings::{BackupRoute, ClusterNodeSettings, PeerQueryHandler, StartError};
 use super::streams::RaftStreams;
 use super::view::ClusterView;
 use super::view_builder::ClusterViewBuilder;
@@ -123,6 +123,8 @@ fn start_with_store_and_sockets(
         election_seed: random_u64()?,
         raft_id_random_part: random_u64()?,
         two_node_partition_policy: settings.pair_settings.peer_loss_policy,
+        no_quorum_policy: settings.pair_settings.no_quorum_policy,
+        absence_timeout: settings.timing.absence_timeout(),
     };
     let restored = store.load()?;
     if let Some(restored) = &restored {
@@ -191,6 +193,8 @@ fn start_with_store_and_sockets(
         .map_err(system("failed to start the thread that saves the state"))?;
     let runtime_alive_at = Arc::new(AtomicU64::new(clock::monotonic_now().0));
     runtime.spawn(report_runtime_liveness(Arc::downgrade(&runtime_alive_at)));
+    let backup_path = settings.pair_settings.backup_heartbeat_path;
+    let backup_route = backup_path.map(|path| Arc::new(BackupRoute::new(path, core.backup_path_peer())));
     let beat = HeartbeatThread {
         local_node_id: settings.node_identity.id,
         socket: socket.try_clone().map_err(system("failed to duplicate the UDP socket"))?,
@@ -205,7 +209,7 @@ fn start_with_store_and_sockets(
         stall_counters: view_builder.stall_counters.clone(),
         tokio_last_ran_at_ns: runtime_alive_at,
         lease_duration: settings.timing.lease_duration,
-        backup_heartbeat_path: settings.pair_settings.backup_heartbeat_path.clone(),
+        backup_route: backup_route.clone(),
         death_notice,
     };
     let beat = thread::Builder::new().name("komainu-beat".to_owned()).spawn(move || beat.run());
@@ -229,7 +233,9 @@ fn start_with_store_and_sockets(
         lease_duration: settings.timing.lease_duration,
         logged_warnings: Vec::new(),
         store_error: None,
-        pair_settings: settings.pair_settings,
+        backup_route,
+        disk_test_error: None,
+        stop_timeout: settings.timing.min_election_timeout * 2 + STOP_TIMEOUT,
         network_probe_needed: probe_needed_sender,
         reply_channels: HashMap::new(),
         force_standalone_replies: Vec::new(),
@@ -420,6 +426,10 @@ impl ClusterOperations for RunningCluster {
             // If the queue is full, the Raft thread is already awake and will see the results.
             let _ = self.event_sender.try_send(Event::HealthResultsQueued);
         }
+    }
+
+    fn set_has_arbiter(&self, has_arbiter: bool) {
+        self.lease_core.lock().set_has_arbiter(has_arbiter);
     }
 
     fn set_readiness(&self, readiness: Arc<Readiness>) {

@@ -360,7 +360,8 @@ async fn node_with_corrupt_store_rejoins_as_new_member() {
             // A node that lost its store gets a new Raft ID. The status must not show the node as a
             // voter until that ID can vote. Otherwise an operator might stop another node and leave
             // the cluster without a majority.
-            assert!(back || !called_a_voter(view), "{view:#?}");
+            let has_new_voter = now.iter().any(|id| !before.contains(id));
+            assert!(has_new_voter && members.len() == 3 || !called_a_voter(view), "{view:#?}");
             back && called_a_voter(view)
         })
     };

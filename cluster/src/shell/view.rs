@@ -1,5 +1,6 @@
 //! The cluster status as seen by one node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +11,15 @@ use super::stalls::StallStats;
 use crate::api::{NodeIdentity, SelfHealth};
 use crate::core::TwoNodeClusterStatus;
 use crate::pair::TwoNodePartitionPolicy;
+use crate::redundancy::MemberRedundancy;
 use crate::state::{GroupState, State};
 use crate::time::Instant;
 
 /// A snapshot of this node's view of the cluster. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct ClusterView {
-    /// The replicated state, up to the last log entry that this node has applied.
+    /// The replicated state, up to the last log entry that this node has applied. It includes
+    /// an owner's own health check results while they cannot be committed.
     pub state: Arc<State>,
     /// This node's copy of the state, while it has no store. `state` is empty meanwhile.
     pub state_copy: Option<Arc<State>>,
@@ -36,6 +39,8 @@ pub struct ClusterView {
     pub is_voter: bool,
     /// Every node that is a member or is listed in the node file, sorted by ID.
     pub members: Vec<MemberView>,
+    /// What the failure of each member would do to the VIPs.
+    pub redundancy: BTreeMap<NodeId, MemberRedundancy>,
     /// The leases that this node holds, ordered by group. The leader also lists the leases that it
     /// has granted.
     pub leases: Vec<LeaseView>,
@@ -121,7 +126,7 @@ pub struct LeaseView {
 /// The kind of quorum that decides group ownership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumKind {
-    /// Three or more voters. A group never has two owners.
+    /// Three or more members. A group never has two owners, unless `no_quorum` allows that.
     Witness,
     /// Two voters. Each enters standalone mode when the other is unreachable.
     PairAvailability,

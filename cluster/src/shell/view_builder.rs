@@ -1,5 +1,6 @@
 //! Builds a [`ClusterView`] from the state of the Raft and lease cores.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use crate::api::NodeIdentity;
 use crate::core::{Peer, RaftStateMachine};
 use crate::lease::LeaseStateMachine;
 use crate::lock::lock_or_panic;
+use crate::redundancy::{self, MemberRedundancy};
 use crate::state::State;
 
 /// The parts of a `ClusterView` that do not come from the Raft and lease state machines.
@@ -31,9 +33,12 @@ impl ClusterViewBuilder {
         let voters: Vec<u64> = core.voters().map(|id| id.0).collect();
         let pair_status = core.pair_status();
         let solo = core.applied_state().solo.is_some();
+        // The members of a larger cluster lose and regain their votes, which does not change its kind.
+        let members = core.applied_state().member_node_count();
+        let possible_voters = if members > 2 && !solo { members } else { voters.len() };
         let removed = core.lease_core().lock().is_removed();
         let base = ClusterView {
-            state: core.applied_state().clone(),
+            state: core.served_state().clone(),
             state_copy: core.state_copy().cloned(),
             has_lost_state: core.has_lost_state(),
             unmerged_states: core.unmerged_states(),
@@ -43,8 +48,9 @@ impl ClusterViewBuilder {
             term: core.term(),
             is_voter: voters.contains(&core.raft_id().0) && !removed,
             members: Vec::new(),
+            redundancy: BTreeMap::new(),
             leases: Vec::new(),
-            quorum_kind: QuorumKind::from_voter_count(voters.len(), solo, &pair_status),
+            quorum_kind: QuorumKind::from_voter_count(possible_voters, solo, &pair_status),
             is_standalone_mode: solo,
             pair_status,
             warnings: Vec::new(),
@@ -82,6 +88,7 @@ impl ClusterViewBuilder {
         let notes = lock_or_panic(&self.warnings).clone();
         ClusterView {
             members,
+            redundancy: redundancy::assess(state, lease_core),
             leases: leases.collect(),
             warnings: notes.into_iter().chain(lease_core.warnings()).chain(replaced).collect(),
             heartbeat_stall_stats: self.stall_counters.stats(),
@@ -92,8 +99,9 @@ impl ClusterViewBuilder {
 
     fn member_views(&self, own: u64, state: &State, lease_core: &LeaseStateMachine) -> Vec<MemberView> {
         let mut ids: Vec<NodeId> = state.members.iter().map(|m| m.node.id).collect();
-        ids.extend(self.peers.iter().filter(|p| !state.is_node_replaced(p.id, p.address)).map(|p| p.id));
-        ids.extend(lease_core.peers().map(|p| p.identity.id));
+        ids.extend(self.peers.iter().filter(|p| !state.is_former_member(p.id, p.address)).map(|p| p.id));
+        let heard = lease_core.peers().filter(|p| p.alive || !state.removed.contains(&p.identity.id));
+        ids.extend(heard.map(|p| p.identity.id));
         ids.push(self.local_node.id);
         ids.sort();
         ids.dedup();
@@ -163,6 +171,7 @@ impl ClusterView {
             since_last_heartbeat: m.since_last_heartbeat.map(|_| Duration::ZERO),
             ..m.clone()
         };
+        let outlook = |r: &MemberRedundancy| MemberRedundancy { round_trip: None, ..*r };
         let lease = |l: &LeaseView| (l.group, l.node, l.ownership_epoch);
         Arc::ptr_eq(&self.state, &other.state)
             && (self.leader, self.term, self.is_voter, self.quorum_kind)
@@ -172,6 +181,7 @@ impl ClusterView {
             && self.unmerged_states.iter().map(Arc::as_ptr).eq(other.unmerged_states.iter().map(Arc::as_ptr))
             && self.log_has_busy_backend == other.log_has_busy_backend
             && self.members.iter().map(member).eq(other.members.iter().map(member))
+            && self.redundancy.values().map(outlook).eq(other.redundancy.values().map(outlook))
             && self.leases.iter().map(lease).eq(other.leases.iter().map(lease))
     }
 }

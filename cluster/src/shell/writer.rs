@@ -17,11 +17,17 @@ use crate::store::{Store, StoreError};
 /// the previous batch was being written.
 const MAX_WRITE_BATCH: usize = 256;
 
+/// A task for the store thread.
+enum Job {
+    Write(Box<StoreWrite>),
+    TestDisk,
+}
+
 /// A handle to the store thread.
 pub(super) struct StoreWriter {
     /// The channel has no size limit. The Raft log holds the same entries, so the queue cannot
     /// outgrow the log.
-    write_queue: Sender<StoreWrite>,
+    write_queue: Sender<Job>,
     thread: JoinHandle<()>,
 }
 
@@ -38,7 +44,12 @@ impl StoreWriter {
     pub(super) fn write(&self, write: StoreWrite) {
         // Sending cannot fail: the thread exits only when this handle is dropped or the process
         // ends.
-        let _ = self.write_queue.send(write);
+        let _ = self.write_queue.send(Job::Write(Box::new(write)));
+    }
+
+    /// Queues a test write. Its result is reported as [`Event::DiskTested`].
+    pub(super) fn test_disk(&self) {
+        let _ = self.write_queue.send(Job::TestDisk);
     }
 
     /// Waits until all queued writes are done and the store is closed. The event receiver must be
@@ -50,13 +61,24 @@ impl StoreWriter {
     }
 }
 
-fn run_store_thread(mut store: Box<dyn Store>, queue: &Receiver<StoreWrite>, events: &EventSender) {
+fn run_store_thread(mut store: Box<dyn Store>, queue: &Receiver<Job>, events: &EventSender) {
     let _guard = AbortOnPanic("store");
     raise_thread_priority();
     while let Ok(first) = queue.recv() {
-        let group = std::iter::once(first).chain(queue.try_iter().take(MAX_WRITE_BATCH - 1)).collect();
+        let (mut group, mut has_test) = (Vec::new(), false);
+        for job in std::iter::once(first).chain(queue.try_iter().take(MAX_WRITE_BATCH - 1)) {
+            match job {
+                Job::Write(write) => group.push(*write),
+                Job::TestDisk => has_test = true,
+            }
+        }
         // Sending fails only after the Raft thread has exited, when the result is no longer needed.
-        let _ = events.send(Event::WriteCompleted(write_batch(store.as_mut(), group)));
+        if !group.is_empty() {
+            let _ = events.send(Event::WriteCompleted(write_batch(store.as_mut(), group)));
+        }
+        if has_test {
+            let _ = events.send(Event::DiskTested(store.test_write()));
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 //! | 2 | invalid arguments |
 //! | 10 | a node crashed |
 //! | 11 | a safety invariant was violated, such as two owners or a lost acknowledged change |
-//! | 12 | the cluster did not recover in time after the faults stopped |
+//! | 12 | the cluster did not recover in time after the faults stopped, or a pair of faults failed |
 //! | 13 | a rule was disabled on purpose and no check detected it |
 //!
 //! If several kinds of failure occur, 11 takes precedence over 10, and 10 over 12. The last line of
@@ -16,7 +16,7 @@
 use std::cell::RefCell;
 use std::fmt::Write as _;
 use std::panic::{self, AssertUnwindSafe};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -25,6 +25,7 @@ use super::faults::{self, Violation, ViolationKind};
 use super::history::FIRST_HISTORY_SEED;
 use super::plan::{FIRST_TWO_NODE_SEED, FaultPlan};
 use super::rare_faults::{self, Scenario};
+use super::second_faults::{self, FIRST_SECOND_FAULT_SEED};
 use crate::rules::SafetyRule;
 
 const USAGE: &str =
@@ -33,6 +34,9 @@ const USAGE: &str =
   --first      first seed (default: 1)
   --pairs      number of additional runs of a pair without a witness (default: a quarter of --seeds)
   --histories  number of additional runs in which histories diverge (default: a quarter of --seeds)
+  --stories    number of additional runs that check the service while faults last (default: a tenth of --seeds)
+  --cells      also run every ordered pair of faults
+  --cell       run only the pair of faults with this number, and print its transcript if it fails
   --threads    number of parallel runs (default: one per CPU)
   --out        directory for transcripts of failures (default: target/sim)
   --mutate     first disable each safety rule in turn, and fail if that is not detected
@@ -45,6 +49,8 @@ const MAX_FAILURE_TRANSCRIPTS: usize = 5;
 const MAX_SHRINK_RUNS: usize = 300;
 /// The default ratio of ordinary simulation runs to additional two-node runs.
 const CLUSTER_RUNS_PER_PAIR_RUN: u64 = 4;
+/// The default ratio of ordinary simulation runs to runs that check the service while faults last.
+const CLUSTER_RUNS_PER_STORY: u64 = 10;
 /// The maximum number of seeds in a mutation test. The test disables one safety rule, and one of
 /// these seeds must then violate an invariant.
 const MAX_SEEDS_PER_MUTATION: u64 = 20_000;
@@ -63,6 +69,10 @@ struct Options {
     pair_run_count: u64,
     /// Number of additional runs in which histories can diverge.
     history_run_count: u64,
+    /// Number of additional runs that check the service while faults last.
+    story_count: u64,
+    /// The first pair of faults to run, and the step to the next one.
+    cells: Option<(usize, usize)>,
     thread_count: usize,
     output_dir: PathBuf,
     mutation_testing_enabled: bool,
@@ -82,10 +92,17 @@ pub fn main(args: impl Iterator<Item = String>) -> u8 {
     // Capture panic messages: a node's panic is a failure that is reported with its transcript.
     panic::set_hook(Box::new(|info| LAST_PANIC_MESSAGE.set(info.to_string().replace('\n', ": "))));
     let missed = if options.mutation_testing_enabled { run_mutation_tests(&options) } else { 0 };
+    let failed_cells = options
+        .cells
+        .map_or(Vec::new(), |(first, stride)| second_faults::enumerate(first, stride, options.thread_count));
+    failed_cells.iter().for_each(|failure| println!("{failure}"));
     let (failed, worst) = run_seeds(&options);
+    let worst = worst.or((!failed_cells.is_empty()).then_some(ViolationKind::Liveness));
     println!(
-        "{} passed, {failed} failed",
-        options.seed_count + options.pair_run_count + options.history_run_count - failed
+        "{} passed, {} failed",
+        options.seed_count + options.pair_run_count + options.history_run_count + options.story_count
+            - failed,
+        failed + failed_cells.len() as u64
     );
     match worst {
         Some(ViolationKind::Safety) => 11,
@@ -104,13 +121,15 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
         first_seed: 1,
         pair_run_count: 0,
         history_run_count: 0,
+        story_count: 0,
+        cells: None,
         thread_count: threads,
         output_dir: out,
         mutation_testing_enabled: false,
         safety_rule_to_disable: None,
         shrink_failing_plans: true,
     };
-    let (mut pairs, mut histories) = (None, None);
+    let (mut pairs, mut histories, mut stories) = (None, None, None);
     while let Some(flag) = args.next() {
         let mut value = || args.next().ok_or_else(|| format!("the option {flag} requires a value"));
         let number = |text: String| text.parse::<u64>().map_err(|e| format!("{flag} {text}: {e}"));
@@ -118,6 +137,9 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
             "--seeds" => o.seed_count = number(value()?)?,
             "--pairs" => pairs = Some(number(value()?)?),
             "--histories" => histories = Some(number(value()?)?),
+            "--stories" => stories = Some(number(value()?)?),
+            "--cells" => o.cells = Some((0, 1)),
+            "--cell" => (o.cells, o.seed_count) = (Some((number(value()?)? as usize, usize::MAX)), 0),
             "--first" => o.first_seed = number(value()?)?,
             "--threads" => o.thread_count = number(value()?)?.clamp(1, 1024) as usize,
             "--out" => o.output_dir = PathBuf::from(value()?),
@@ -140,8 +162,9 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
     let end = o.first_seed.checked_add(o.seed_count).ok_or("the sum of --first and --seeds is too large")?;
     // If the requested seeds already simulate two-node clusters, do not add further two-node runs.
     o.history_run_count = histories.unwrap_or(o.seed_count / CLUSTER_RUNS_PER_PAIR_RUN);
+    o.story_count = stories.unwrap_or(o.seed_count / CLUSTER_RUNS_PER_STORY);
     if end > FIRST_TWO_NODE_SEED {
-        (o.pair_run_count, o.history_run_count) = (0, 0);
+        (o.pair_run_count, o.history_run_count, o.story_count) = (0, 0, 0);
     }
     Ok(o)
 }
@@ -149,6 +172,15 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
 /// Runs a fault plan and reports a panic as a crash.
 fn run_catching_panics(plan: &FaultPlan) -> Result<(), Violation> {
     panic::catch_unwind(AssertUnwindSafe(|| faults::run_fault_plan(plan, false).1))
+        .unwrap_or_else(|_| Err(Violation { kind: ViolationKind::Crash, text: LAST_PANIC_MESSAGE.take() }))
+}
+
+/// Runs the fault plan or the story of a seed, and reports a panic as a crash.
+fn run_seed_catching_panics(seed: u64) -> Result<(), Violation> {
+    if seed < FIRST_SECOND_FAULT_SEED {
+        return run_catching_panics(&FaultPlan::generate(seed));
+    }
+    panic::catch_unwind(|| second_faults::run_story(seed, false).1.map_err(Violation::from))
         .unwrap_or_else(|_| Err(Violation { kind: ViolationKind::Crash, text: LAST_PANIC_MESSAGE.take() }))
 }
 
@@ -181,8 +213,7 @@ fn run_seeds(o: &Options) -> (u64, Option<ViolationKind>) {
     let (failed, written) = (AtomicU64::new(0), AtomicUsize::new(0));
     let worst = Mutex::new(None::<ViolationKind>);
     let run_seed = |seed| {
-        let plan = FaultPlan::generate(seed);
-        let Err(violation) = run_catching_panics(&plan) else { return true };
+        let Err(violation) = run_seed_catching_panics(seed) else { return true };
         failed.fetch_add(1, Ordering::Relaxed);
         {
             let mut worst = worst.lock().expect("no panic");
@@ -192,17 +223,29 @@ fn run_seeds(o: &Options) -> (u64, Option<ViolationKind>) {
             println!("seed {seed}: {violation}");
             return true;
         }
-        let short = if o.shrink_failing_plans { shrink_plan(plan, violation.kind) } else { plan };
-        match write_transcript(&o.output_dir, &short, &violation) {
-            Ok(path) => println!("seed {seed}: {violation}\n  transcript: {}", path.display()),
+        let text = if seed >= FIRST_SECOND_FAULT_SEED {
+            let lines = panic::catch_unwind(|| second_faults::run_story(seed, true).0.transcript);
+            format!("{}\n\nseed {seed}: {violation}\n", lines.unwrap_or_default().join("\n"))
+        } else {
+            let plan = FaultPlan::generate(seed);
+            transcript_of(
+                &if o.shrink_failing_plans { shrink_plan(plan, violation.kind) } else { plan },
+                &violation,
+            )
+        };
+        let path = o.output_dir.join(format!("seed-{seed}.txt"));
+        match std::fs::create_dir_all(&o.output_dir).and_then(|()| std::fs::write(&path, text)) {
+            Ok(()) => println!("seed {seed}: {violation}\n  transcript: {}", path.display()),
             Err(e) => println!("seed {seed}: {violation}\n  no transcript: {}: {e}", o.output_dir.display()),
         }
         true
     };
     for_each_seed(o.first_seed..o.first_seed + o.seed_count, o.thread_count, run_seed);
-    for (family, count) in
-        [(FIRST_TWO_NODE_SEED, o.pair_run_count), (FIRST_HISTORY_SEED, o.history_run_count)]
-    {
+    for (family, count) in [
+        (FIRST_TWO_NODE_SEED, o.pair_run_count),
+        (FIRST_HISTORY_SEED, o.history_run_count),
+        (FIRST_SECOND_FAULT_SEED, o.story_count),
+    ] {
         let first = family.saturating_add(o.first_seed);
         for_each_seed(first..first + count, o.thread_count, run_seed);
     }
@@ -219,12 +262,15 @@ fn run_mutation_tests(o: &Options) -> usize {
             return !is_detected_by_scenario(*rule, scenario);
         }
         let found = Mutex::new(None::<(u64, Violation)>);
-        let first = if rule.concerns_histories() { FIRST_HISTORY_SEED + 1 } else { 1 };
+        let first = 1 + match rule {
+            _ if rule.concerns_histories() => FIRST_HISTORY_SEED,
+            _ if rule.concerns_second_faults() => FIRST_SECOND_FAULT_SEED,
+            _ => 0,
+        };
         for_each_seed(first..first + MAX_SEEDS_PER_MUTATION, o.thread_count, |seed| {
-            if let Err(violation) =
-                rule.run_while_disabled(|| run_catching_panics(&FaultPlan::generate(seed)))
+            if let Err(violation) = rule.run_while_disabled(|| run_seed_catching_panics(seed))
                 && (violation.kind != ViolationKind::Liveness || rule.concerns_histories())
-                && run_catching_panics(&FaultPlan::generate(seed)).is_ok()
+                && run_seed_catching_panics(seed).is_ok()
             {
                 let mut found = found.lock().expect("no panic");
                 if found.as_ref().is_none_or(|(first, _)| seed < *first) {
@@ -327,7 +373,7 @@ fn simplify_plan_settings(plan: &mut FaultPlan, fails: &mut impl FnMut(&FaultPla
     }
 }
 
-fn write_transcript(out: &Path, plan: &FaultPlan, first: &Violation) -> std::io::Result<PathBuf> {
+fn transcript_of(plan: &FaultPlan, first: &Violation) -> String {
     let mut text = format!("seed {}: {first}\n", plan.seed);
     let _ = writeln!(
         text,
@@ -342,10 +388,7 @@ fn write_transcript(out: &Path, plan: &FaultPlan, first: &Violation) -> std::io:
     };
     text.push_str(&w.transcript.join("\n"));
     let _ = writeln!(text, "\n\n{ended}");
-    std::fs::create_dir_all(out)?;
-    let path = out.join(format!("seed-{}.txt", plan.seed));
-    std::fs::write(&path, text)?;
-    Ok(path)
+    text
 }
 
 #[cfg(test)]

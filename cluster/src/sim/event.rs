@@ -58,6 +58,10 @@ pub(super) enum Event {
     DiskRecovered {
         node: u64,
     },
+    DiskTested {
+        node: u64,
+        generation: u64,
+    },
     NetworkProbeStep {
         node: u64,
         generation: u64,

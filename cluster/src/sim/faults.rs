@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, Role};
 
@@ -10,6 +11,7 @@ use super::conditions::NetworkAndDiskConditions;
 use super::history::{self, FIRST_HISTORY_SEED};
 use super::machine::Machine;
 use super::plan::{Action, FaultPlan};
+use super::random::Random;
 use super::readiness::BackendPaths;
 use super::time::{MS, SimTime};
 use super::world::World;
@@ -96,6 +98,9 @@ pub(super) fn build_world(plan: &FaultPlan, verbose: bool) -> World {
     w.verbose = verbose;
     w.first_group_is_active_active = plan.all_active;
     w.encode_heartbeats = verbose || plan.seed.is_multiple_of(ENCODE_HEARTBEATS_EVERY_N_RUNS);
+    // A short timeout lets the votes move within a run. Its own generator keeps the other faults as they are.
+    let absence_timeout = Duration::from_millis(Random(plan.seed ^ 0xab5e_4ce0).between(300, 4_000));
+    w.machines.values_mut().for_each(|machine| machine.absence_timeout = absence_timeout);
     if let Some(policy) = plan.pair_policy {
         w.configure_pair(policy);
     }

@@ -1,7 +1,7 @@
 //! The life cycle of simulated processes and machines: starts, kills, power failures, pauses and
 //! monitors.
 
-use komainu_proto::domain::Role;
+use komainu_proto::domain::{NodeId, Role};
 
 use super::event::{DeadProcess, Event, IncomingMessage};
 use super::flow_sync::FlowSyncState;
@@ -37,6 +37,10 @@ impl World {
         let t = self.now;
         let Some(process) = self.machine(node).process.take() else { return };
         self.log(node, || "is killed".to_owned());
+        if process.raft_core.bypasses_disk() || process.has_store_failed {
+            self.invariant_checker.has_forgotten_writes = true;
+            self.invariant_checker.forget_voters_of(NodeId(node));
+        }
         let reached = self.random.below(process.pending_writes.len() as u64 + 1) as usize;
         let machine = self.machine(node);
         for (write, _) in process.pending_writes.into_iter().take(reached) {
@@ -75,6 +79,8 @@ impl World {
         let has_stepped_down =
             |w: &World| w.node_process(node).is_none_or(|p| p.raft_core.has_stepped_down());
         self.run_until(self.now + 10_000 * MS, has_stepped_down)?;
+        // The last heartbeats leave while the daemon closes its store.
+        self.run_for(MS)?;
         self.kill_with_death_notice(node, 0);
         Ok(())
     }

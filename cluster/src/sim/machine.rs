@@ -13,11 +13,11 @@ use super::hooks::HookHistory;
 use super::pause_evidence::PauseDetectionState;
 use super::time::SimTime;
 use super::timing_change::FORMAT_WITHOUT_MIXED_TIMING;
-use crate::api::{LeaseUpdate, NodeIdentity};
+use crate::api::{LeaseUpdate, NodeIdentity, SelfHealth};
 use crate::core::{ClockReading, Config, Peer, RaftStateMachine};
 use crate::flowsync::model::SimFlowTable;
 use crate::lease::{LeaseStateMachine, PreparedDeathNotice};
-use crate::pair::TwoNodePartitionPolicy;
+use crate::pair::{NoQuorumPolicy, TwoNodePartitionPolicy};
 use crate::priority_mutex::PriorityMutex;
 use crate::raft::{RaftId, StateCopy, StoreWrite};
 use crate::store::{MemoryStore, Store};
@@ -90,8 +90,16 @@ pub struct Machine {
     pub forwarding_table_installer_hangs: bool,
     /// Whether the node is eligible to own a group.
     pub is_eligible_to_own: bool,
+    /// The result of the node's periodic check of its gateway.
+    pub gateway_reachable: Option<bool>,
     /// The node's policy in a two-node cluster.
     pub pair_policy: TwoNodePartitionPolicy,
+    /// The node's policy in a larger cluster.
+    pub no_quorum_policy: NoQuorumPolicy,
+    /// How long a voter may be absent before this node, as the leader, takes its vote.
+    pub absence_timeout: Duration,
+    /// The additional delay of every message from and to this node.
+    pub distance: SimTime,
     /// Whether the last applied cluster state indicates standalone mode.
     pub is_standalone_mode: bool,
     /// When the node last left standalone mode. Its lease from that mode may still be valid.
@@ -128,6 +136,8 @@ pub struct Process {
     pub flow_sync: Option<FlowSyncState>,
     /// Pending disk writes in order, each with its simulated completion time.
     pub pending_writes: VecDeque<(StoreWrite, SimTime)>,
+    /// Whether a write has failed. The store then rejects all later writes of this process.
+    pub has_store_failed: bool,
     /// The last good state that is being saved.
     pub pending_last_good_state: Option<StateCopy>,
     /// The Raft log index of the newest forwarding tables that were scheduled for installation.
@@ -188,7 +198,11 @@ impl Machine {
             installed_log_index: 0,
             forwarding_table_installer_hangs: false,
             is_eligible_to_own: true,
+            gateway_reachable: None,
             pair_policy: TwoNodePartitionPolicy::Safety,
+            no_quorum_policy: NoQuorumPolicy::Wait,
+            absence_timeout: timing.absence_timeout(),
+            distance: 0,
             is_standalone_mode: false,
             left_standalone_mode_at: None,
             process_started_at: 0,
@@ -259,11 +273,7 @@ impl Machine {
             lease_core.lock().simulate_release_with_format(FORMAT_WITHOUT_MIXED_TIMING);
         }
         lease_core.lock().set_earlier_promise_duration(earlier_promise);
-        lease_core.lock().set_self_health(crate::api::SelfHealth {
-            links_up: self.is_eligible_to_own,
-            is_forwarding: true,
-            ..Default::default()
-        });
+        lease_core.lock().set_self_health(self.self_health());
         self.pause_detection = PauseDetectionState::default();
         self.process = Some(Process {
             instance_id: seed,
@@ -271,6 +281,7 @@ impl Machine {
             lease_core,
             flow_sync: None,
             pending_writes: VecDeque::new(),
+            has_store_failed: false,
             pending_last_good_state: None,
             newest_forwarding_tables_log_index: 0,
             applied_log_index: 0,
@@ -279,6 +290,12 @@ impl Machine {
         self.wake_at = None;
         (self.paused_until, self.raft_stalled_until) = (0, 0);
         self.messages_while_frozen.clear();
+    }
+
+    /// Returns the health that the node's own checks report.
+    pub fn self_health(&self) -> SelfHealth {
+        let (links_up, gateway_reachable) = (self.is_eligible_to_own, self.gateway_reachable);
+        SelfHealth { links_up, gateway_reachable, is_forwarding: true, ..SelfHealth::default() }
     }
 
     /// Records the promise duration of a process that starts at `t`, as the daemon does in its data
@@ -311,6 +328,8 @@ impl Machine {
             election_seed: seed ^ 0x5555,
             raft_id_random_part: seed ^ 0xaaaa,
             two_node_partition_policy: self.pair_policy,
+            no_quorum_policy: self.no_quorum_policy,
+            absence_timeout: self.absence_timeout,
         };
         let restored = disk.load().expect("memory can be read");
         RaftStateMachine::start(config, restored, disk.load_state_copies(), self.now(t))

@@ -5,13 +5,15 @@
 //! reorders messages, and links are cut in one or both directions. Nodes are paused, killed and
 //! restarted, lose unsynced writes, and have clocks that drift up to the allowed limit. The
 //! invariants are checked after every event ([`check`]), and once the faults stop, the cluster must
-//! recover within a deadline. The runs in [`history`] add faults that make histories diverge.
+//! recover within a deadline. The runs in [`history`] add faults that make histories diverge, and
+//! those in `second_faults` check the service while faults last.
 
 mod all_active;
 pub mod check;
 pub mod cli;
 mod clients;
 pub mod conditions;
+mod disks;
 #[cfg(test)]
 mod eligibility;
 pub mod event;
@@ -34,6 +36,7 @@ mod readiness;
 mod restored_disk;
 #[cfg(test)]
 mod scenarios;
+mod second_faults;
 pub mod service_network;
 mod threads;
 pub mod time;

@@ -132,7 +132,8 @@ impl World {
                 let number = write.seq;
                 let (disk_full, now) = (machine.disk_full, machine.now(t));
                 let Some(p) = &mut machine.process else { return Ok(()) };
-                if disk_full {
+                p.has_store_failed |= disk_full;
+                if p.has_store_failed {
                     p.raft_core.handle_store_failed(now);
                     return Ok(());
                 }
@@ -168,6 +169,10 @@ impl World {
             }
             Output::ProbeServiceNetwork { enabled: on } => {
                 self.set_service_network_probing(node, on);
+                Ok(())
+            }
+            Output::TestDisk => {
+                self.start_disk_test(node);
                 Ok(())
             }
             Output::SaveLastGoodState(copy) => {
@@ -237,21 +242,23 @@ impl World {
         if !self.machines.contains_key(&to)
             || self.cut_links.contains(&(from, to))
             || [from, to].iter().any(|node| self.nodes_without_udp.contains(node))
+            || self.links_without_udp.contains(&(from, to))
             || self.random.chance_ppm(w.loss_ppm)
         {
             return;
         }
         let copies = if self.random.chance_ppm(w.duplicate_ppm) { 2 } else { 1 };
         for _ in 0..copies {
-            let at = self.now + self.random_network_delay();
+            let at = self.now + self.random_network_delay() + self.distance_between(from, to);
             self.schedule_event(at, Event::MessageArrived { to, message: arrival.clone() });
         }
     }
 
     fn send_on_stream(&mut self, from: u64, to: u64, message: Message) {
         let reachable = self.machines.get(&to).is_some_and(|m| m.process.is_some())
-            && [from, to].iter().all(|node| !self.nodes_without_tcp.contains(node));
-        let at = self.now + self.random_network_delay();
+            && [from, to].iter().all(|node| !self.nodes_without_tcp.contains(node))
+            && !self.links_without_tcp.contains(&(from, to));
+        let at = self.now + self.random_network_delay() + self.distance_between(from, to);
         if !reachable || self.cut_links.contains(&(from, to)) || self.cut_links.contains(&(to, from)) {
             self.schedule_event(
                 at + 5 * MS,
@@ -263,6 +270,10 @@ impl World {
             at,
             Event::MessageArrived { to, message: IncomingMessage::Raft(Box::new(message)) },
         );
+    }
+
+    fn distance_between(&self, a: u64, b: u64) -> SimTime {
+        [a, b].iter().filter_map(|node| self.machines.get(node)).map(|machine| machine.distance).sum()
     }
 
     /// Returns a random network delay.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use komainu_proto::domain::{GroupId, NodeId};
+use komainu_proto::domain::{GroupId, NodeId, Role};
 
 use super::conditions::NetworkAndDiskConditions;
 use super::event::{Event, IncomingMessage};
@@ -43,6 +43,8 @@ impl World {
         self.service_network.nodes_without_gateway.clear();
         self.nodes_without_tcp.clear();
         self.nodes_without_udp.clear();
+        self.links_without_tcp.clear();
+        self.links_without_udp.clear();
     }
 
     /// Forces a node into standalone mode, as an operator would.
@@ -88,7 +90,7 @@ impl World {
         let has_udp = !self.nodes_without_udp.contains(&1) && !self.nodes_without_udp.contains(&2);
         let network = &mut self.service_network;
         let reaches = |link: &(u64, u64)| {
-            has_udp && !self.cut_links.contains(link)
+            has_udp && !self.cut_links.contains(link) && !self.links_without_udp.contains(link)
                 || network.carries_backup_heartbeats && !network.cut_links.contains(link)
         };
         let directions = if up { [(1, 2), (2, 1)].into_iter().filter(reaches).count() } else { 0 };
@@ -118,7 +120,9 @@ impl World {
     /// Sends a copy of a datagram over the service network, because a pair uses both networks.
     pub(super) fn send_on_service_network(&mut self, from: u64, to: u64, arrival: &IncomingMessage) {
         if !self.service_network.carries_backup_heartbeats
-            || !self.machines.contains_key(&to)
+            || [from, to]
+                .iter()
+                .any(|node| self.machines.get(node).is_none_or(|m| m.identity.role == Role::Witness))
             || self.service_network.cut_links.contains(&(from, to))
         {
             return;
@@ -238,7 +242,6 @@ mod tests {
     use super::*;
     use crate::core::Request;
     use crate::timing::Timing;
-    use komainu_proto::domain::Role;
 
     /// Number of seeds that `cargo test` runs. `make sim` runs more.
     const SEED_COUNT: u64 = 200;

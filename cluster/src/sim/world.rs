@@ -41,6 +41,9 @@ pub struct World {
     pub nodes_without_tcp: BTreeSet<u64>,
     /// The nodes that exchange no datagrams on the cluster network.
     pub nodes_without_udp: BTreeSet<u64>,
+    /// The links of the cluster network without TCP and without UDP, as (source, destination) pairs.
+    pub links_without_tcp: BTreeSet<(u64, u64)>,
+    pub links_without_udp: BTreeSet<(u64, u64)>,
     /// Whether heartbeats are also handled between two locks of the Raft thread.
     pub interleaves_threads: bool,
     /// Whether a node was forced or reverted, so that two quorums can exist in a partition.
@@ -111,6 +114,8 @@ impl World {
             cut_links: BTreeSet::new(),
             nodes_without_tcp: BTreeSet::new(),
             nodes_without_udp: BTreeSet::new(),
+            links_without_tcp: BTreeSet::new(),
+            links_without_udp: BTreeSet::new(),
             interleaves_threads: false,
             has_broken_quorum: false,
             ledger: Ledger::default(),
@@ -308,12 +313,15 @@ impl World {
     /// Fails if a safety invariant is violated.
     pub fn set_node_ownership_eligibility(&mut self, node: u64, is_eligible: bool) -> Result<(), String> {
         self.log(node, || format!("is {}", if is_eligible { "eligible" } else { "ineligible" }));
-        let machine = self.machine(node);
-        machine.is_eligible_to_own = is_eligible;
+        self.machine(node).is_eligible_to_own = is_eligible;
+        self.report_self_health(node)
+    }
+
+    /// Tells a node's process about the state of its links and its gateway.
+    pub(super) fn report_self_health(&mut self, node: u64) -> Result<(), String> {
+        let machine = &self.machines[&node];
         if let Some(p) = &machine.process {
-            let health =
-                crate::api::SelfHealth { links_up: is_eligible, is_forwarding: true, ..Default::default() };
-            p.lease_core.lock().set_self_health(health);
+            p.lease_core.lock().set_self_health(machine.self_health());
         }
         self.process_node_outputs(node)
     }
@@ -402,12 +410,15 @@ impl World {
                 self.handle_timeouts(node);
                 self.process_node_outputs(node)
             }
+            Event::DiskTested { node, generation } => self.finish_disk_test(node, generation),
             Event::ClientAction => self.run_client_action(),
             Event::NetworkProbeStep { node, generation } => self.step_service_network_probe(node, generation),
             Event::LastGoodStateSaved { node, generation } => {
                 let machine = self.machine(node);
                 let process = machine.process.as_mut().filter(|_| machine.process_generation == generation);
-                if let Some(copy) = process.and_then(|p| p.pending_last_good_state.take()) {
+                if let Some(copy) =
+                    process.and_then(|p| p.pending_last_good_state.take()).filter(|_| !machine.disk_full)
+                {
                     machine.disk.save_last_good_state(copy);
                 }
                 Ok(())

@@ -235,8 +235,9 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
 /// The JSON paths of new fields that an earlier release may safely drop. Either an older field
 /// holds the same information as text, or this release can work without the field. These fields do
 /// not require a newer replication format.
-const FIELDS_OLDER_RELEASES_MAY_DROP: [&str; 10] = [
+const FIELDS_OLDER_RELEASES_MAY_DROP: [&str; 11] = [
     ".lineage",
+    ".removed",
     ".solo.skips_revisions",
     ".members[].format",
     ".change.member_put.member.format",

@@ -49,3 +49,5 @@ pub const MAX_LINEAGE_CHANGES: usize = 4096;
 /// The maximum number of conflicting states that the cluster keeps. A further state waits on the
 /// disk of its node until an administrator has reviewed one of them.
 pub const MAX_CONFLICTS: usize = 8;
+/// The maximum number of removed nodes that the state remembers.
+pub const MAX_REMOVED_NODES: usize = 256;

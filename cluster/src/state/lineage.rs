@@ -140,7 +140,7 @@ impl State {
 }
 
 /// Returns whether a command is an administrator's change, which must never be lost.
-pub(super) fn is_administrators_change(command: &Command) -> bool {
+pub(crate) fn is_administrators_change(command: &Command) -> bool {
     administrators_change(command).is_some()
 }
 

@@ -14,7 +14,8 @@ pub struct Member {
     /// The node's identity.
     #[serde(with = "identity")]
     pub node: NodeIdentity,
-    /// Whether the member is a Raft voter. A non-voter is still catching up with the log.
+    /// Whether the member is a Raft voter. A non-voter is catching up with the log, or has lost its
+    /// vote while too few nodes are present.
     pub voter: bool,
     /// The newest replication format that the member could read when the leader last heard from it,
     /// or 0 if that is unknown.

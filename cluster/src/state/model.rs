@@ -1,13 +1,13 @@
 //! The types of the replicated state, and read-only queries on them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
 
 use komainu_proto::diagnostics::EventData;
 use komainu_proto::domain::{
-    self, AdminState, BackendId, CheckType, Document, GroupId, Health, NodeId, ServiceId,
+    self, AdminState, BackendId, CheckType, Document, GroupId, Health, NodeId, Role, ServiceId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +47,10 @@ pub struct State {
     /// The members whose removal has been requested. There are at most [`super::MAX_MEMBERS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leaving: Vec<PendingRemoval>,
+    /// The most recently removed nodes, oldest first. Node files may still list them. There are at
+    /// most [`super::MAX_REMOVED_NODES`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<NodeId>,
     /// The drained balancers, sorted by ID. A drained balancer owns no VIP group and forwards
     /// nothing, unless no other balancer can take its traffic.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -426,6 +430,22 @@ impl State {
     pub fn is_node_replaced(&self, node: NodeId, address: SocketAddr) -> bool {
         let known = || self.members.iter().map(|m| &m.node).chain(self.joining.iter().map(|j| &j.node));
         known().all(|n| n.id != node) && known().any(|n| n.address == address)
+    }
+
+    /// Returns whether a peer in a node file has been removed or replaced.
+    pub fn is_former_member(&self, node: NodeId, address: SocketAddr) -> bool {
+        self.removed.contains(&node) || self.is_node_replaced(node, address)
+    }
+
+    /// Returns the number of nodes among the members. A node that has lost its store is listed twice
+    /// for a while.
+    pub fn member_node_count(&self) -> usize {
+        self.members.iter().map(|m| m.node.id).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Returns whether the cluster consists of exactly two balancers.
+    pub fn is_pair(&self) -> bool {
+        self.member_node_count() == 2 && self.members.iter().all(|m| m.node.role == Role::Balancer)
     }
 
     /// Returns the active configuration without administrative states, as the history stores it.

@@ -95,6 +95,7 @@ impl State {
             alerts: _,
             // These fields describe the running cluster.
             index: _,
+            removed: _,
             held: _,
             timeline: _,
             solo: _,

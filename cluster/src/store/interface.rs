@@ -25,6 +25,14 @@ pub trait Store: Send {
     /// The write failed or may not be on disk. The store then rejects all further writes: its
     /// contents after a restart are unknown, so the node must not vote or acknowledge anything.
     fn write(&mut self, write: &StoreWrite) -> Result<(), StoreError>;
+
+    /// Makes a small synced write beside the store's contents. A failure does not affect later writes.
+    ///
+    /// # Errors
+    /// The disk has rejected the write.
+    fn test_write(&mut self) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
 /// The reason why a store operation failed.

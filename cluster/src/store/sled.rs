@@ -517,6 +517,14 @@ impl Store for SledStore {
         }
         result
     }
+
+    /// Writes the file `written` again. That needs no free space.
+    fn test_write(&mut self) -> Result<(), StoreError> {
+        let file = &self.last_write_seq_file;
+        let synced = read_last_write_seq(file).unwrap_or_default();
+        let result = file.write_all_at(&record::with_checksum(WRITE_SEQUENCE_KEY, &synced.to_be_bytes()), 0);
+        result.and_then(|()| file.sync_data()).map_err(|e| io_error(&self.data_dir, "testing the disk", &e))
+    }
 }
 
 impl SledStore {

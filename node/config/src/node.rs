@@ -98,6 +98,16 @@ words! {
 }
 
 words! {
+    /// What a balancer in a cluster of three or more nodes does when it cannot reach a quorum.
+    NoQuorum, "no_quorum" {
+        /// The balancer waits for the other nodes or for an operator.
+        Wait = "wait",
+        /// The balancer continues in standalone mode.
+        Standalone = "standalone",
+    }
+}
+
+words! {
     /// The format of log lines.
     LogFormat, "format" {
         /// Human-readable text.
@@ -175,6 +185,8 @@ pub struct ClusterNetwork {
     pub listen: SocketAddr,
     /// How a pair without a witness behaves when its nodes lose contact.
     pub two_node_policy: Pair,
+    /// What this balancer does without a quorum in a larger cluster.
+    pub no_quorum_policy: NoQuorum,
     /// The file with the shared secret that encrypts messages between nodes. Always present if
     /// there are peers.
     pub secret_file: Option<PathBuf>,
@@ -491,6 +503,7 @@ fn read_cluster_network(
         check_node_address(&section, "listen", listen);
     }
     let pair = section.read_or_default("pair", ParsedKeyword(Pair::Availability)).map(|w| w.0);
+    let no_quorum = section.read_or_default("no_quorum", ParsedKeyword(NoQuorum::Wait)).map(|w| w.0);
     let secret_file: Option<PathBuf> = section.read_optional("secret_file");
     let mut peers: Vec<Peer> = Vec::new();
     for mut peer in section.sections("peer").into_iter().take_while(|peer| !peer.is_error_list_full()) {
@@ -529,7 +542,13 @@ fn read_cluster_network(
         section.reject_value("secret_file", error.to_string(), "");
     }
     section.reject_unknown_keys();
-    Some(ClusterNetwork { listen: listen?, two_node_policy: pair?, secret_file, peers })
+    Some(ClusterNetwork {
+        listen: listen?,
+        two_node_policy: pair?,
+        no_quorum_policy: no_quorum?,
+        secret_file,
+        peers,
+    })
 }
 
 /// Rejects standalone mode on a routed network, where a node cannot distinguish a failed peer from
@@ -549,6 +568,13 @@ fn reject_standalone_on_routed_network(
         let reason = "a two-node cluster needs a witness: on a routed network, a balancer cannot tell whether its peer has failed";
         let action = "add the witness as [[cluster.peer]], or set pair = \"safety\" in [cluster]";
         section.reject_value("fabric", reason, action);
+    }
+    if is_routed
+        && cluster.is_some_and(|c| c.no_quorum_policy == NoQuorum::Standalone)
+        && let Some(section) = root.section("cluster")
+    {
+        let reason = "on a routed network, a balancer cannot probe whether another one serves the VIPs";
+        section.reject_value("no_quorum", reason, "remove this key");
     }
 }
 

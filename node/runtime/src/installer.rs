@@ -247,7 +247,8 @@ impl ForwardingTableInstaller {
     /// the data path.
     pub fn submit(&self, state: Arc<State>) {
         let mut inbox_state = self.inbox.lock();
-        if inbox_state.newest_cluster_state.as_ref().is_none_or(|waiting| waiting.index < state.index) {
+        // An owner's uncommitted health check results change the state, but not its index.
+        if inbox_state.newest_cluster_state.as_ref().is_none_or(|waiting| waiting.index <= state.index) {
             inbox_state.newest_cluster_state = Some(state);
             self.inbox.state_change_condvar.notify_one();
         }

@@ -1,4 +1,4 @@
-//! Supports a pair of balancers without a witness. This module provides the second heartbeat path,
+//! Supports standalone mode. This module provides the second heartbeat path,
 //! and probes the service network. The cluster layer makes the decisions ([`komainu_cluster::pair`]).
 
 use std::io;
@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use komainu_cluster::pair::{ProbeResult, TwoNodePartitionPolicy, network_probe_duration};
+use komainu_cluster::pair::{NoQuorumPolicy, ProbeResult, TwoNodePartitionPolicy, network_probe_duration};
 use komainu_cluster::shell::{BackupHeartbeatPath, ClusterHandle, ClusterView, PairSettings};
 use komainu_cluster::state::State;
 use komainu_cluster::time::Instant;
 use komainu_config::NodeConfig;
-use komainu_config::node::{Fabric, Pair};
+use komainu_config::node::{Fabric, NoQuorum, Pair};
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_packet::netlink;
 use komainu_packet::segment::{ArpNdpProbeResult, ArpNdpProber, Layer2DatagramSocket};
@@ -45,25 +45,35 @@ impl PeerHeartbeatSeenFlag {
     }
 }
 
-/// Returns the cluster layer's settings for a two-node cluster.
+/// Returns the cluster layer's settings for standalone mode. The replicated state decides whether the
+/// cluster is a pair, so every balancer needs them.
 ///
 /// # Errors
-/// Fails if the heartbeat socket on the service interface cannot be opened.
+/// Fails if the node file describes a pair, and the heartbeat socket on the service interface cannot
+/// be opened.
 pub fn pair_settings(config: &NodeConfig, contact: &PeerHeartbeatSeenFlag) -> io::Result<PairSettings> {
-    let Some((service, cluster)) =
-        config.service_network.as_ref().zip(config.cluster.as_ref()).filter(|_| is_two_node_cluster(config))
-    else {
+    let Some((service, cluster)) = config.service_network.as_ref().zip(config.cluster.as_ref()) else {
         return Ok(PairSettings::for_unpaired_node());
     };
-    let policy = match cluster.two_node_policy {
-        Pair::Availability => TwoNodePartitionPolicy::Availability,
-        Pair::Safety => TwoNodePartitionPolicy::Safety,
+    // On a routed fabric, no probe can tell whether the peer still serves the VIPs.
+    let peer_loss_policy = match (cluster.two_node_policy, service.fabric_type) {
+        (Pair::Availability, Fabric::Switched) => TwoNodePartitionPolicy::Availability,
+        (Pair::Safety, _) | (_, Fabric::Routed) => TwoNodePartitionPolicy::Safety,
     };
-    let second = Arc::new(ServiceNetworkHeartbeatChannel(
-        Layer2DatagramSocket::open(&service.interface)?,
-        contact.clone(),
-    ));
-    Ok(PairSettings { peer_loss_policy: policy, backup_heartbeat_path: Some(second) })
+    let no_quorum_policy = match cluster.no_quorum_policy {
+        NoQuorum::Wait => NoQuorumPolicy::Wait,
+        NoQuorum::Standalone => NoQuorumPolicy::Standalone,
+    };
+    let backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>> =
+        match Layer2DatagramSocket::open(&service.interface) {
+            Ok(socket) => Some(Arc::new(ServiceNetworkHeartbeatChannel(socket, contact.clone()))),
+            Err(error) if is_two_node_cluster(config) => return Err(error),
+            Err(error) => {
+                tracing::warn!(%error, "failed to open the heartbeat socket on the service interface");
+                None
+            }
+        };
+    Ok(PairSettings { peer_loss_policy, no_quorum_policy, backup_heartbeat_path })
 }
 
 /// Returns the gateway that this node probes to test its own connectivity: the gateway in the node
@@ -210,18 +220,22 @@ pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &st
     }
     if let Ok(peer) = view.pair_status.peer {
         let peer = other_node_names(view).unwrap_or_else(|| name(peer));
-        let available = view.pair_status.has_exactly_two_balancers
-            && view.pair_status.policy == TwoNodePartitionPolicy::Availability;
+        let status = &view.pair_status;
+        let available = match status.has_exactly_two_balancers {
+            true => status.policy == TwoNodePartitionPolicy::Availability,
+            false => status.no_quorum_policy == NoQuorumPolicy::Standalone,
+        };
+        let waits = !available || arbiter.is_err();
         if let Some(advice) = arbiter.err().filter(|_| available) {
             warnings.push(Warning::NoArbiter { reason: advice.to_owned() });
         }
         if view.pair_status.peer_unreachable_duration.is_some() {
             let probe = view.pair_status.last_network_probe;
             warnings.push(match probe {
-                _ if !view.pair_status.has_exactly_two_balancers => {
+                _ if waits && !status.has_exactly_two_balancers => {
                     Warning::AllVotersUnreachable { nodes: peer }
                 }
-                _ if !available || arbiter.is_err() => Warning::PeerLostWaiting { node: peer },
+                _ if waits => Warning::PeerLostWaiting { node: peer },
                 Some(ProbeResult { claimed_address: Some(address), .. }) => {
                     Warning::PeerLostVipClaimed { node: peer, address: address.to_string() }
                 }
@@ -230,6 +244,11 @@ pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &st
                 }
                 _ => Warning::PeerLostProbing { node: peer },
             });
+        } else if status.is_quorum_lost {
+            let state = view.state_copy.as_ref().unwrap_or(&view.state);
+            let voters: Vec<&str> =
+                state.members.iter().filter(|m| m.voter).map(|m| m.node.name.as_str()).collect();
+            warnings.push(Warning::QuorumImpossible { voters: voters.join(", ") });
         }
     }
     warnings
@@ -259,7 +278,7 @@ pub fn standalone_mode_risks(view: &ClusterView) -> Vec<String> {
     } else {
         vec![
             format!(
-                "if {peer} are unreachable but still running, they form a majority and keep serving. Two \
+                "if a balancer among {peer} is unreachable but still running, it may keep serving. Two \
                  nodes then serve the same addresses (split brain) until the nodes reconnect"
             ),
             format!(
@@ -316,6 +335,8 @@ mod tests {
             quorum_kind: QuorumKind::PairAvailability,
             is_standalone_mode: false,
             pair_status: TwoNodeClusterStatus {
+                no_quorum_policy: NoQuorumPolicy::Wait,
+                is_quorum_lost: false,
                 policy,
                 has_exactly_two_balancers: true,
                 peer: Ok(NodeId(2)),
@@ -325,6 +346,7 @@ mod tests {
             },
             warnings: Vec::new(),
             log_has_busy_backend: false,
+            redundancy: Default::default(),
             state_copy: None,
             has_lost_state: false,
             unmerged_states: Vec::new(),

@@ -202,6 +202,7 @@ mod tests {
             pair_status: komainu_cluster::core::TwoNodeClusterStatus::unpaired("a test"),
             warnings: vec![],
             log_has_busy_backend: false,
+            redundancy: Default::default(),
             state_copy: None,
             has_lost_state: false,
             unmerged_states: Vec::new(),

@@ -53,6 +53,7 @@ fn empty_snapshot() -> MetricsSnapshot {
         pair_status: TwoNodeClusterStatus::unpaired(""),
         warnings: Vec::new(),
         log_has_busy_backend: false,
+        redundancy: Default::default(),
         state_copy: None,
         has_lost_state: false,
         unmerged_states: Vec::new(),

@@ -17,7 +17,7 @@ fn count_of_changes(count: u64) -> String {
 }
 
 fn describe_voting_status(is_voter: bool) -> &'static str {
-    if is_voter { "voting" } else { "not voting until its Raft log has caught up" }
+    if is_voter { "voting" } else { "not voting for now" }
 }
 
 fn name_or_none(name: &str) -> &str {

@@ -58,8 +58,34 @@ catalogue! {
         QuorumLost "quorum_lost" Critical [] { unreachable: u64, voters: u64 }
             => format!("The cluster has no leader, because {unreachable} of its {voters} nodes are \
                  unreachable."),
-            "Start the unreachable nodes. Without them, the configuration cannot be changed, and the VIPs go \
-             down when their leases expire.";
+            "Start the unreachable nodes, because the VIPs are down without them. If they are switched off \
+             and cannot be started, run `komainu node force` on the remaining balancer.";
+
+        /// Other nodes are running, but they cannot vote or have lost their votes.
+        QuorumImpossible "quorum_impossible" Critical [] { voters: String }
+            => format!("The reachable nodes cannot form a quorum, so the VIPs are down. The voters are: {voters}."),
+            "Start or repair the voters. If that is not possible, make sure that no unreachable balancer still \
+             serves the VIPs, and run `komainu node force` on a healthy balancer.";
+
+        /// The cluster serves, but would lose its quorum with one more node.
+        NoRedundancy "no_redundancy" Warning [] { nodes: String }
+            => format!("If {nodes} fails now, the VIPs go down, because the other nodes cannot form a quorum."),
+            "Repair the nodes that the other warnings name. After such a failure, run `komainu node force` on \
+             the remaining balancer. With no_quorum = \"standalone\", that balancer continues by itself.";
+
+        /// A node is running, but a test write has failed or the node lacks recent changes.
+        NodeCannotVote "node_cannot_vote" Warning [node] { node: String, reason: String }
+            => format!("Node {node} cannot take part in a failover, because {reason}."),
+            "Check that node's disk, and that the cluster port is open for TCP as well as UDP. After a disk \
+             error, restart its daemon.";
+
+        /// The round trip to a node is too long for `lease_ms`.
+        ///
+        /// Set the values from the warning under `[timing]` on every node, or move the node closer.
+        NodeTooFar "node_too_far" Warning [node] { node: String, round_trip_ms: u64, settings: String }
+            => format!("Node {node} is too far away to renew leases (round trip {round_trip_ms} ms), so even \
+                 the failure of a standby pauses the VIPs."),
+            format!("Under [timing], set {settings} on every node. Restart the nodes one at a time.");
 
         /// No heartbeats arrive from a member.
         ///
@@ -235,21 +261,21 @@ catalogue! {
                  for {address}. This node has stepped down to avoid a split brain."),
             "If that host is this node's peer, repair the cluster network between the two nodes.";
 
-        /// A pair without a witness has no gateway to probe, so it cannot tell which node is
+        /// A balancer that may continue alone has no gateway to probe, so it cannot tell which node is
         /// partitioned.
         ///
         /// Set `gateway` in the node file, or add a witness.
         NoArbiter "no_arbiter" Warning [] { reason: String }
-            => format!("pair = \"availability\" has no arbiter: {reason}."),
-            "The two nodes need a gateway as their arbiter (tiebreaker). Without one, this node waits for an \
-             operator when its peer is unreachable, as with pair = \"safety\".";
+            => format!("Standalone mode has no arbiter: {reason}."),
+            "A balancer needs a gateway as its arbiter (tiebreaker) before it continues alone. Without one, \
+             this node waits for an operator, as with pair = \"safety\".";
 
         /// This node is the last one running.
         AllVotersUnreachable "all_voters_unreachable" Warning [nodes] { nodes: String }
             => format!("No other voting node is reachable ({nodes}). Without a majority, no VIP group \
                         can be served or changed."),
-            "Bring the unreachable nodes back. If they are lost for good, make sure that they are switched \
-             off. Then run `komainu node force` here, and add new machines to the cluster.";
+            "Bring the unreachable nodes back, or make sure that they are switched off and run \
+             `komainu node force` here. They rejoin by themselves when they return.";
 
         /// A pair with the `safety` policy, or without an arbiter, lost one node.
         PeerLostWaiting "peer_lost_waiting" Warning [node] { node: String }
@@ -308,7 +334,7 @@ catalogue! {
         ///
         /// Repair the disk or free space, then restart the node.
         StoreFailed "store_failed" Warning [] { reason: String }
-            => format!("This node no longer votes or acknowledges changes: {reason}.");
+            => format!("This node can no longer store changes: {reason}.");
 
         /// The node's stored cluster state was corrupt, and an empty one has replaced it.
         ///

@@ -37,7 +37,7 @@ fn backend(number: u64, port: u16) -> Backend {
 }
 
 /// Returns a service in the first group. `number` makes its name and port unique.
-pub(super) fn service(number: u64) -> Box<Service> {
+pub(in crate::sim) fn service(number: u64) -> Box<Service> {
     let port = 1000 + number as u16;
     Box::new(Service {
         name: format!("s{number}"),

@@ -14,6 +14,7 @@ mod run;
 mod scenarios;
 mod schedules;
 
+pub(super) use changes::service;
 pub use ledger::Ledger;
 pub use plan::{FIRST_HISTORY_SEED, HistoryAction};
 pub(super) use run::{finish, perform};

@@ -125,7 +125,12 @@ pub(super) fn stop_during_a_slow_write(slow: u64) -> Outcome {
     let writes = w.node_process(slow).ok_or("not running")?.pending_writes.clone();
     let mut disk = w.machine(slow).disk.clone();
     writes.iter().try_for_each(|(write, _)| disk.write(write)).map_err(|error| error.to_string())?;
-    step(&mut w, Stop { node: slow, restarts: false, is_isolated: true }, 0)?;
+    // The daemon exits before it would bypass the disk.
+    w.node_process(slow).ok_or("not running")?.lease_core.lock().set_stepping_down(true);
+    w.run_for(1_000 * MS)?;
+    w.kill_with_death_notice(slow, 0);
+    w.run_for(250 * MS)?;
+    step(&mut w, Isolate { node: slow, one_way: false }, 0)?;
     (w.machine(slow).disk, w.machine(slow).disk_stalled_until) = (disk, 0);
     step(&mut w, Start { node: slow }, 2_000)?;
     heal(&mut w).map(drop)

@@ -6,9 +6,10 @@ use komainu_proto::diagnostics::{EventData, HexId};
 use komainu_proto::domain::{NodeId, Role};
 
 use crate::node_identity::NodeIdentity;
+use crate::rules::SafetyRule;
 use crate::state::change::{Command, CommandOutcome, Rejection};
 use crate::state::events::{EventKind, truncate_reason};
-use crate::state::limits::MAX_MEMBERS;
+use crate::state::limits::{MAX_MEMBERS, MAX_REMOVED_NODES};
 use crate::state::member::{Member, PendingJoin, PendingRemoval};
 use crate::state::model::State;
 
@@ -63,6 +64,7 @@ impl State {
             }
             Err(at) => {
                 self.members.insert(at, member.clone());
+                self.removed.retain(|removed| *removed != node.id);
                 let request = self.joining.iter().position(|j| j.node.id == node.id);
                 attributed = set_command_author(command, request.map(|at| self.joining.remove(at).who));
                 EventData::NodeJoined { role, address, voter, raft_id: HexId(member.raft_id) }
@@ -89,6 +91,10 @@ impl State {
         self.drained.retain(|drained| self.members.iter().any(|m| m.node.id == *drained));
         let request = self.leaving.iter().position(|l| l.node == node);
         let request = request.filter(|_| self.members.iter().all(|m| m.node.id != node));
+        if request.is_some() && !SafetyRule::RemovedStaysOut.is_disabled() {
+            self.removed.push(node);
+            self.removed.drain(..self.removed.len().saturating_sub(MAX_REMOVED_NODES));
+        }
         let attributed = set_command_author(command, request.map(|at| self.leaving.remove(at).who));
         self.record_event(&attributed, EventKind::Member, &member.node.name, data);
         Ok(self.build_command_outcome(true))
@@ -116,6 +122,7 @@ impl State {
         }
         self.joining.retain(|j| j.node.id != node.id);
         self.joining.push(request);
+        self.removed.retain(|removed| *removed != node.id);
         let data = EventData::JoinRequested { role: node.role, address: node.address.to_string() };
         self.record_event(command, EventKind::Member, &node.name, data);
         Ok(self.build_command_outcome(true))

@@ -109,6 +109,9 @@ pub fn node_keys() -> Vec<Key> {
             /// What a pair without a witness does when its nodes lose contact: `availability` or
             /// `safety`. Both nodes must have the same value.
             pair: String = Pair::Availability.to_string();
+            /// What the last balancer of a cluster with a witness does without a quorum: `wait` for an
+            /// operator, or continue in `standalone` mode at the risk of a split brain.
+            no_quorum: String = NoQuorum::Wait.to_string();
             /// The file with the cluster secret, which peers and stored certificates need. Generate it with
             /// `komainu keygen -o FILE`, copy it to every node, and let only its owner read it.
             secret_file: String;

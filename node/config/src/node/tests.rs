@@ -35,6 +35,19 @@ listen = "0.0.0.0:7803"
 "#;
 
 #[test]
+fn no_quorum_waits_by_default_and_is_rejected_on_a_routed_network() {
+    let policy =
+        |text: &str| text.parse::<NodeConfig>().map(|config| config.cluster.unwrap().no_quorum_policy);
+    assert_eq!(policy(VALID_FILE).unwrap(), NoQuorum::Wait);
+    let standalone =
+        VALID_FILE.replace("[cluster]", "[cluster]\npair = \"safety\"\nno_quorum = \"standalone\"");
+    assert_eq!(policy(&standalone).unwrap(), NoQuorum::Standalone);
+    let error =
+        policy(&standalone.replace("[service]", "[service]\nfabric = \"routed\"")).unwrap_err().to_string();
+    assert!(error.contains("cluster.no_quorum") && error.contains("routed network"), "{error}");
+}
+
+#[test]
 fn complete_node_file_is_parsed() {
     let config: NodeConfig = VALID_FILE.parse().unwrap();
     assert_eq!(config.id, NodeId(1));

@@ -7,6 +7,7 @@ use komainu_cluster::api::SelfHealth;
 use komainu_system::lock;
 
 use super::Balancer;
+use crate::pair;
 use crate::self_health::{self, ConnectivityProbeTarget, LinkDownHealthCheckSuppressor};
 
 /// A node may ignore failed health checks while one of its own links is down. It re-evaluates that
@@ -71,6 +72,10 @@ impl Balancer {
                 tokio::time::sleep(LINK_DOWN_RECHECK_INTERVAL).await;
                 let health = lock(&self.self_health).clone();
                 update_check_trust(&health);
+                let state = cluster.cluster_view_watch().borrow().state.clone();
+                cluster.set_has_arbiter(
+                    pair::arbiter_address(&self.config, lane, &state, &self.has_reached_peer).is_ok(),
+                );
             }
         };
         tokio::select! {

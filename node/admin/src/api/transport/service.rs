@@ -616,10 +616,10 @@ impl Admin for AdminService {
             Err(reason) => return refuse(reason),
             Ok(peer) => node_name(&view, *peer),
         };
-        if view.pair_status.peer_unreachable_duration.is_none() {
+        if !view.pair_status.are_peers_absent() {
             return refuse(&format!(
-                "the peer {peer} is reachable, or was a moment ago; the peer must be unreachable on every \
-                 network path"
+                "the peer {peer} is reachable, or was a moment ago, and a quorum may still exist; try again \
+                 if `komainu status` shows no leader for a few seconds"
             ));
         }
         let risks = pair::standalone_mode_risks(&view);

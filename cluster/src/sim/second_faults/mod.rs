@@ -1,0 +1,14 @@
+//! Runs that check the service while faults last, and not only after they have healed.
+//!
+//! [`cells`] applies every ordered pair of faults. Clients must be served unless the nodes predicted the
+//! outage after the first fault. The random runs in [`stories`] add faults that end at any moment, and
+//! sequences of more than two steps.
+
+mod cells;
+mod fault;
+mod site;
+mod stories;
+
+pub(super) use cells::enumerate;
+pub use stories::FIRST_SECOND_FAULT_SEED;
+pub(super) use stories::run_story;
