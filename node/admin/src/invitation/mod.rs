@@ -100,8 +100,8 @@ impl Invitations {
             .get()
             .ok_or("this node is still starting; try again in a moment")?
             .current_cluster_view();
-        if view.leader.is_none() && view.pair_status.peer_unreachable_duration.is_some() {
-            return Err("adding a node needs a quorum, but no other voter is reachable. Start one of the \
+        if view.leader.is_none() && view.pair_status.are_peers_absent() {
+            return Err("adding a node needs a quorum, but too few voters are reachable. Start one of the \
                 other nodes. If they are all permanently lost, run `komainu node force` first"
                 .to_owned());
         }
@@ -259,6 +259,13 @@ impl Invitations {
             authority_certificate,
             authority_key,
             replaces,
+            no_quorum: self
+                .node_config
+                .cluster
+                .as_ref()
+                .map(|c| c.no_quorum_policy.to_string())
+                .unwrap_or_default(),
+            max_round_trip_us: self.node_config.failover_timing.max_round_trip().as_micros() as u64,
         }
     }
 }

@@ -9,6 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use komainu_config::node::NoQuorum;
 use komainu_proto::domain::{NodeId, Role};
 
 use crate::check::cloud::Cloud;
@@ -51,6 +52,8 @@ pub struct NodeFile {
     pub secret_file: PathBuf,
     /// The value of `cluster.pair`, if it is not the default.
     pub two_node_policy: Option<String>,
+    /// The value of `cluster.no_quorum`.
+    pub no_quorum_policy: NoQuorum,
     /// The other nodes of the cluster.
     pub peers: Vec<Peer>,
     /// The `[timing]` table as TOML, or empty for the defaults.
@@ -151,6 +154,9 @@ impl NodeFile {
         );
         if let Some(pair) = &self.two_node_policy {
             let _ = writeln!(t, "pair = {}", quoted(pair));
+        }
+        if self.no_quorum_policy != NoQuorum::Wait {
+            let _ = writeln!(t, "no_quorum = {}", quoted(self.no_quorum_policy.as_str()));
         }
         for peer in &self.peers {
             let _ = writeln!(
@@ -295,6 +301,7 @@ mod tests {
             listen: "192.0.2.1:7800".parse().unwrap(),
             secret_file: "/etc/komainu/cluster.key".into(),
             two_node_policy: Some("safety".into()),
+            no_quorum_policy: NoQuorum::Wait,
             peers: vec![Peer {
                 id: NodeId(2),
                 address: "192.0.2.2:7800".parse().unwrap(),

@@ -7,6 +7,7 @@
 //! | [`machine`] | Detects the host name, interfaces and default route. |
 //! | [`file`] | The node file, and the removal of created files after a failure. |
 //! | [`join_request`] | Redeems a join code. The server side is [`komainu_admin::invitation`]. |
+//! | `distance` | Timing settings that suit the round trip to the other nodes. |
 //! | `listeners` | The addresses for remote administration and the console. |
 //! | [`service`] | The systemd service. |
 //!
@@ -20,6 +21,7 @@ pub mod machine;
 pub mod prompt;
 pub mod service;
 
+mod distance;
 mod listeners;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -31,7 +33,8 @@ use komainu_admin::authority::{self, CertificateAndKey, CertificateAuthority, Ce
 use komainu_admin::invitation::code::JoinCode;
 use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::unix_time_ms;
-use komainu_config::node::is_node_name;
+use komainu_cluster::timing::Timing;
+use komainu_config::node::{NoQuorum, is_node_name};
 use komainu_proto::admin::{NodeInviteRequest, NodeInviteResponse};
 use komainu_proto::cluster::AcceptResponse;
 use komainu_proto::domain::{NodeId, Role, UserRole};
@@ -121,7 +124,15 @@ pub async fn run_setup_command(output: &Output, args: SetupArgs) -> Result<(), C
     }
     let prompt_mode = PromptMode::new(args.yes);
     let mut plan = match &args.join {
-        None => plan_first_node(&args, &machine, prompt_mode)?,
+        None => {
+            let mut plan = plan_first_node(&args, &machine, prompt_mode)?;
+            let (peers, most) =
+                (plan.node_file.peers.iter().map(|peer| peer.address), Timing::default().max_round_trip());
+            let timing_toml =
+                distance::timing_for_distant_nodes(output, peers, most, "The other nodes inherit it:");
+            plan.node_file.timing_toml = timing_toml.unwrap_or_default();
+            plan
+        }
         Some(code) => plan_joining_node(output, &args, &machine, prompt_mode, code).await?,
     };
     listeners::choose_admin_and_console_addresses(
@@ -283,6 +294,12 @@ fn plan_first_node(
              partition; add a third machine",
         ));
     }
+    let has_witness = peers.iter().any(|peer| peer.role == Role::Witness);
+    let no_quorum_policy = choose_no_quorum_policy(
+        args,
+        cloud.is_some(),
+        if has_witness { prompt_mode } else { PromptMode::Unattended },
+    )?;
     let file = NodeFile {
         id: NodeId(1),
         name,
@@ -296,6 +313,7 @@ fn plan_first_node(
         listen,
         secret_file: key_file_path(&args.config),
         two_node_policy: None,
+        no_quorum_policy,
         peers,
         timing_toml: String::new(),
         admin: None,
@@ -306,6 +324,31 @@ fn plan_first_node(
         CertificateAuthority::load(&args.config.with_file_name(CERTIFICATE_DIR)).map_err(CliError::new)?;
     let authority = known.map_or_else(CertificateAuthority::generate, Ok).map_err(CliError::new)?;
     Ok(SetupPlan { node_file: file, cluster_key: secret, ca: Some(authority) })
+}
+
+/// Determines what the last balancer does without a quorum. On a cloud network, it can only wait.
+fn choose_no_quorum_policy(
+    args: &SetupArgs,
+    is_cloud: bool,
+    prompt_mode: PromptMode,
+) -> Result<NoQuorum, CliError> {
+    let question = Question {
+        text: "If the witness and one balancer both fail, should the other balancer `wait` for you, or continue \
+            in `standalone` mode at the risk of a split brain?",
+        option_name: "--no-quorum",
+        option_value: args.no_quorum.clone(),
+        default_value: Some(NoQuorum::Wait.to_string()),
+    };
+    question.prompt_required(
+        if is_cloud { PromptMode::Unattended } else { prompt_mode },
+        |policy: &NoQuorum| match is_cloud && *policy == NoQuorum::Standalone {
+            true => {
+                Err("on a cloud network, a balancer cannot probe whether another one serves; use wait"
+                    .to_owned())
+            }
+            false => Ok(()),
+        },
+    )
 }
 
 /// Returns the local address on the route to `peer`, which may be on a different network from the
@@ -405,6 +448,19 @@ async fn plan_joining_node(
     let cloud = interface
         .as_ref()
         .map_or(Ok(None), |interface| self::choose_cloud_provider(args, interface, prompt_mode))?;
+    let no_quorum_policy = answer.no_quorum.parse().unwrap_or(NoQuorum::Wait);
+    if role == Role::Witness && no_quorum_policy == NoQuorum::Wait {
+        output.print_progress(
+            "if this witness and one balancer both fail, the other balancer waits for `komainu node force`. To let \
+             it continue by itself, set no_quorum = \"standalone\" under [cluster] on both balancers",
+        );
+    }
+    let advice = "Put the same table into the other node files, and restart those nodes one at a time:";
+    let timing_toml = Some(Duration::from_micros(answer.max_round_trip_us))
+        .filter(|most| !most.is_zero())
+        .and_then(|most| {
+            distance::timing_for_distant_nodes(output, std::iter::once(code.inviter_address), most, advice)
+        });
     let file = NodeFile {
         id: NodeId(node.id),
         name,
@@ -418,8 +474,9 @@ async fn plan_joining_node(
         listen,
         secret_file: key_file_path(&args.config),
         two_node_policy: Some(answer.pair).filter(|pair| !pair.is_empty() && pair != "availability"),
+        no_quorum_policy: if role == Role::Balancer { no_quorum_policy } else { NoQuorum::Wait },
         peers,
-        timing_toml: answer.timing,
+        timing_toml: timing_toml.unwrap_or(answer.timing),
         admin: None,
         console: None,
     };
@@ -783,6 +840,8 @@ mod tests {
             (&["--peer", "2001:db8::2"], "--peer", "different address families"),
             (&["--peer", "lb2.example.com"], "--peer", "is not a valid address"),
             (&["--inside", "eth0"], "--inside", "already"),
+            (&["--no-quorum", "go"], "--no-quorum", "standalone"),
+            (&["--cloud", "aws", "--no-quorum", "standalone"], "--no-quorum", "cannot probe"),
             (&["--cloud", "awz"], "--cloud", "aws"),
             (&["--cloud", "aws", "--peer", "192.0.2.2"], "--witness", "third machine"),
             (&["--inside", "eth1, eth1"], "--inside", "twice"),
