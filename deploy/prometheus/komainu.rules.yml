@@ -67,7 +67,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no cluster leader"
-          description: "Configuration changes and failover are not possible without quorum. A majority of the nodes must be able to reach each other."
+          description: "Configuration changes and failover are not possible without quorum. A majority of the voters must be able to reach each other."
 
       - alert: KomainuNodeNotScraped
         expr: up{job=~"komainu.*"} == 0

@@ -8,6 +8,7 @@ use komainu_proto::admin::{
 };
 use komainu_proto::domain::{AdminState, Mode, Role};
 use komainu_proto::error_details;
+use komainu_view::failure_effect::stop_warning;
 use komainu_view::render::{pluralize, time};
 use tonic::Status;
 
@@ -358,7 +359,11 @@ impl ActionEffect {
         Ok(ActionEffect {
             title: format!("Drain {name}?"),
             lines: vec![line],
-            warnings: if others { Vec::new() } else { vec![alone.to_owned()] },
+            warnings: (!others)
+                .then(|| alone.to_owned())
+                .into_iter()
+                .chain(members().find(|m| m.name == name).and_then(stop_warning))
+                .collect(),
             button: "Drain the balancer",
             ..ActionEffect::default()
         })

@@ -13,6 +13,7 @@ use komainu_cluster::shell::unix_time_ms;
 use komainu_cluster::state::State as ClusterState;
 use komainu_proto::admin::{self as wire, BackendStatus, ServiceStatus, ServiceTraffic, StatusResponse};
 use komainu_proto::domain::{self, AdminState, Health, Mode, Role, Scheduler};
+use komainu_view::failure_effect::describe_failure_effect;
 use komainu_view::health::{self, HealthState};
 use komainu_view::render::keywords;
 use komainu_view::render::status::{describe_local_delivery, format_endpoint, format_service_endpoints};
@@ -112,6 +113,7 @@ struct NodeRow {
     class: &'static str,
     state: String,
     is_leader: bool,
+    failure_effect: Option<&'static str>,
 }
 
 /// A service with its backends, formatted for display.
@@ -222,8 +224,11 @@ impl OverviewFragment {
                 m if m.pending => ("wait", "joining".to_owned()),
                 m if !m.alive => ("bad", "unreachable".to_owned()),
                 m if m.fit == Some(false) => ("warn", format!("ineligible: {}", m.unfit_reason)),
-                m if !m.voter => ("wait", "catching up".to_owned()),
+                m if !m.cannot_vote_reason.is_empty() => {
+                    ("warn", format!("cannot vote: {}", m.cannot_vote_reason))
+                }
                 m if m.drained => ("drain", "drained".to_owned()),
+                m if !m.voter => ("wait", "running without a vote".to_owned()),
                 _ => ("good", "running".to_owned()),
             };
             let leads = cluster.leader == Some(member.id);
@@ -233,6 +238,7 @@ impl OverviewFragment {
                 class,
                 state,
                 is_leader: leads,
+                failure_effect: describe_failure_effect(member),
             }
         });
         let found = |service: &&ServiceStatus| {

@@ -9,6 +9,7 @@ use komainu_proto::admin::{
 };
 use komainu_proto::domain::Role;
 use komainu_system::saturating_millis;
+use komainu_view::failure_effect::stop_warning;
 use komainu_view::json;
 use komainu_view::render::{node, status as text};
 
@@ -168,6 +169,10 @@ pub async fn run_node_command(
                     "warning: no other balancer can take over the VIPs, so {name} keeps forwarding; do not \
                      stop this node until another balancer is eligible and enabled"
                 ));
+            }
+            let drained = members.iter().find(|m| m.name == name || m.id.to_string() == name);
+            if let Some(warning) = drained.and_then(stop_warning) {
+                output.print_progress(&format!("warning: {warning}"));
             }
             members
         }

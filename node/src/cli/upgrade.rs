@@ -147,8 +147,10 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
         let node = if member.name == number { number } else { format!("node {}", member.name) };
         if !member.alive {
             found.push(format!("{node} is unreachable"));
+        } else if !member.cannot_vote_reason.is_empty() {
+            found.push(format!("{node} cannot vote, because {}", member.cannot_vote_reason));
         } else if !member.voter {
-            found.push(format!("{node} has not caught up with the cluster"));
+            found.push(format!("{node} has not caught up with the cluster, or does not vote yet"));
         } else if member.fit == Some(false) {
             found.push(format!("{node} is not eligible: {}", member.unfit_reason));
         }

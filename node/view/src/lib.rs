@@ -2,6 +2,7 @@
 
 pub mod build;
 pub mod completion;
+pub mod failure_effect;
 pub mod health;
 pub mod json;
 pub mod node_names;

@@ -134,6 +134,19 @@ fn add_cluster_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let ages =
         others().filter_map(|m| Some((vec![m.node.name.clone()], m.since_last_heartbeat?.as_secs_f64())));
     add_family(since, ages, into);
+    let redundancy = || {
+        view.members
+            .iter()
+            .filter_map(|m| Some((vec![m.node.name.clone()], view.redundancy.get(&m.node.id)?)))
+    };
+    let is_critical = MetricDefinition::gauge(
+        "komainu_member_single_point_of_failure",
+        &["node"],
+        "1 if the VIPs would go down if the node lost power now.",
+    );
+    let outages =
+        redundancy().filter_map(|(node, r)| Some((node, bool_to_metric_value(r.if_crashed?.is_outage()))));
+    add_family(is_critical, outages, into);
 }
 
 fn add_group_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {

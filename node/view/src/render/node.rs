@@ -9,6 +9,7 @@ use super::keywords::role_keyword;
 use super::table::Table;
 use super::time::format_duration;
 use super::{format_bit_rate, format_bytes, format_count};
+use crate::failure_effect::describe_failure_effect;
 
 /// Formats a node: first its state and problems, then its version, resources, traffic and log.
 pub fn format_node(shown: &NodeShowResponse) -> String {
@@ -32,7 +33,11 @@ pub fn format_node(shown: &NodeShowResponse) -> String {
     if !member.version.is_empty() {
         line("version", &format!("{}{build}", member.version));
     }
-    line("address", &member.address);
+    let round_trip = member.round_trip_us.map(|us| format!(", round trip {:.1} ms", us as f64 / 1e3));
+    line("address", &format!("{}{}", member.address, round_trip.unwrap_or_default()));
+    if let Some(effect) = describe_failure_effect(&member) {
+        line("failure", effect);
+    }
     if !shown.no_answer.is_empty() {
         line("", &format!("no details are available: {}", shown.no_answer));
         return out;

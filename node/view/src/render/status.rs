@@ -15,6 +15,7 @@ use super::selection::ServiceSelection;
 use super::table::Table;
 use super::time::format_duration;
 use crate::build;
+use crate::failure_effect::describe_failure_effect;
 
 /// The warnings of a node that has no cluster state, although it is a member.
 const LACKING_STATE_CODES: [&str; 3] = ["waiting_for_members", "state_not_received", "state_lost"];
@@ -191,7 +192,7 @@ fn format_cluster_totals(status: &wire::StatusResponse) -> String {
 /// Says which nodes must run in a quorum mode of the API.
 fn describe_quorum(mode: &str) -> &str {
     match mode {
-        "witness" => "a majority of the nodes must run",
+        "witness" => "a majority of the voters must run",
         "pair-availability" => "either node can continue alone",
         "pair-safety" => "both voting nodes must run",
         "single" => "one voting node",
@@ -201,8 +202,18 @@ fn describe_quorum(mode: &str) -> &str {
 
 /// Returns the table of cluster members.
 pub fn member_table(members: &[wire::Member]) -> Table {
-    let mut table =
-        Table::new(["NODE", "ID", "ROLE", "ALIVE", "HEARTBEAT", "VOTES", "ELIGIBLE", "ADDRESS", "VERSION"]);
+    let mut table = Table::new([
+        "NODE",
+        "ID",
+        "ROLE",
+        "ALIVE",
+        "HEARTBEAT",
+        "VOTES",
+        "ELIGIBLE",
+        "ADDRESS",
+        "VERSION",
+        "IF IT FAILS",
+    ]);
     let builds = || members.iter().map(|m| (m.version.as_str(), m.build.as_str()));
     for member in members {
         table.row([
@@ -224,6 +235,7 @@ pub fn member_table(members: &[wire::Member]) -> Table {
                 "" => "-".to_owned(),
                 version => build::format_version(version, &member.build, builds()).into_owned(),
             },
+            describe_failure_effect(member).unwrap_or("-").to_owned(),
         ]);
     }
     table

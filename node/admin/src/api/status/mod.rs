@@ -21,6 +21,7 @@ mod outages;
 pub mod ownership;
 mod pause_outages;
 pub mod recorder;
+mod redundancy;
 pub mod report;
 pub mod response;
 mod restart_outages;

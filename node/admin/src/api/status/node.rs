@@ -143,8 +143,13 @@ fn reasons_node_cannot_take_over(
     }
     if member.raft_id.is_none() && view.leader.is_some() {
         lacks.push(format!("the node is not a member of the cluster; run `{}`", member.node.join_command()));
+    } else if let Some(obstacle) = view.redundancy.get(&member.node.id).and_then(|r| r.obstacle) {
+        lacks.push(format!(
+            "the node cannot vote, because {}",
+            super::redundancy::describe_obstacle(obstacle)
+        ));
     } else if !member.is_voter {
-        lacks.push("the node has not caught up with the cluster state yet".to_owned());
+        lacks.push("the node has no vote, because it is catching up or another node is absent".to_owned());
     }
     let owners =
         view.state.groups.iter().filter_map(|g| Some((g, ownership::effective_owner(g, view, None)?)));

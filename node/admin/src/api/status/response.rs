@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use komainu_cluster::redundancy::FailureEffect;
 use komainu_cluster::shell::{ClusterView, MemberView, QuorumKind, unix_time_ms};
 use komainu_cluster::state::{BackendState, EventKind, GroupState, ServiceState, State};
 use komainu_http::acme::order_schedule;
@@ -26,6 +27,7 @@ use super::colocated_balancers;
 use super::drains::{is_drain_awaiting_proxies, sticky_wait_ms};
 use super::multi_vip_status;
 use super::ownership::{effective_owner, lease_remaining_ms_if_known};
+use super::redundancy::describe_obstacle;
 use super::warnings;
 use crate::api::context::Context;
 use crate::api::query::query_node;
@@ -274,6 +276,12 @@ pub fn member_statuses(view: &ClusterView) -> Vec<Member> {
         // missed membership changes.
         shown.is_member = view.leader.map(|_| known.raft_id.is_some());
         shown.drained = view.state.drained.contains(&known.node.id);
+        if let Some(redundancy) = view.redundancy.get(&known.node.id) {
+            let name = |effect: Option<FailureEffect>| effect.map_or("", FailureEffect::as_str).to_owned();
+            (shown.if_crashed, shown.if_stopped) = (name(redundancy.if_crashed), name(redundancy.if_stopped));
+            shown.cannot_vote_reason = redundancy.obstacle.map_or("", describe_obstacle).to_owned();
+            shown.round_trip_us = redundancy.round_trip.map(|time| time.as_micros() as u64);
+        }
         shown.proxy_serves = (has_http && known.node.role == Role::Balancer)
             .then(|| known.alive && view.state.proxies.contains(&known.node.id));
     }
@@ -315,10 +323,8 @@ fn member_status(member: &MemberView, own: bool) -> Member {
             .unwrap_or_default(),
         pending: false,
         version: version.to_owned(),
-        is_member: None,
         build: build.to_owned(),
-        proxy_serves: None,
-        drained: false,
+        ..Member::default()
     }
 }
 

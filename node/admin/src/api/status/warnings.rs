@@ -146,6 +146,7 @@ pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
     let mut warnings: Vec<Warning> = no_leader_warning(view).into_iter().collect();
     warnings.extend(conflict_warnings(view));
     warnings.extend(membership_warnings(view));
+    warnings.extend(super::redundancy::redundancy_warnings(view));
     warnings.extend(no_standby_warnings(view));
     warnings.extend(balancer_not_ready_warnings(view));
     let unowned = view.state.groups.iter().filter(|group| effective_owner(group, view, None).is_none());
