@@ -28,7 +28,7 @@ ARM64 := aarch64-unknown-linux-gnu
 BUILD_ARM64 := cargo build --package komainu-node --target $(ARM64) --config 'target.$(ARM64).linker="aarch64-linux-gnu-gcc"'
 PLATFORMS ?= debian12,debian13,debian12-arm64,debian13-arm64-16k
 
-.PHONY: help setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
+.PHONY: help setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test second-faults import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -132,6 +132,11 @@ floating-ip-test: ## test floating IPs for local programs on every data path, an
 	@deploy/setup.sh chaos
 	cargo build --workspace --bins --tests
 	cargo test --workspace --test system -- --include-ignored --nocapture --test-threads 1 floating_ip:: ten_switchovers_with_bird
+
+second-faults: ## check that the last healthy balancer serves after two faults, and compare the gaps with keepalived (needs root or sudo)
+	@deploy/setup.sh chaos
+	cargo build --workspace --bins --tests
+	KOMAINU_MEASURE_GAPS=1 cargo test --workspace --test system -- --include-ignored --nocapture --test-threads 1 second_faults::
 
 import-test: ## compare imported configurations with HAProxy and keepalived, and cut a pair over under traffic (needs root or sudo)
 	@deploy/setup.sh chaos
@@ -265,9 +270,9 @@ soak: ## run a cluster under traffic and CPU load for MINUTES (10) and check for
 	$(AS_ROOT) target/release/soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PROFILE),--profile $(PROFILE)) \
 	    $(if $(LANE),--lane $(LANE)) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
 
-sim: setup ## run SEEDS (10000) cluster simulations from SEED (1), and half as many of pairs and diverging histories; MUTATE=1 also checks that breaking each safety rule is detected
+sim: setup ## run SEEDS (10000) cluster simulations from SEED (1), further runs of pairs, diverging histories and second faults, and every ordered pair of faults; MUTATE=1 also checks that breaking each safety rule is detected
 	cargo run --release --package komainu-cluster --features sim --bin sim -- \
-	  --seeds $(SEEDS) --first $(SEED) $(if $(MUTATE),--mutate) $(ARGS)
+	  --seeds $(SEEDS) --first $(SEED) --cells $(if $(MUTATE),--mutate) $(ARGS)
 
 model: ## check the model of standalone mode with Spin, with and without each rule
 	@deploy/setup.sh model

@@ -70,6 +70,7 @@ mod readiness;
 mod recipes;
 mod remote_admin;
 mod routed;
+mod second_faults;
 mod setup;
 mod setup_faults;
 mod shutdown;

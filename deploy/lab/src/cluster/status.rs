@@ -117,6 +117,11 @@ pub struct MemberStatus {
     /// Why the member is ineligible.
     #[serde(default)]
     pub unfit_reason: String,
+    /// The predicted effects of a power loss and of a clean stop.
+    #[serde(default)]
+    pub if_crashed: String,
+    #[serde(default)]
+    pub if_stopped: String,
 }
 
 /// A VIP group.
