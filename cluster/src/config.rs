@@ -30,7 +30,7 @@ pub struct Config {
     pub raft_id_random_part: u64,
     /// How a pair without a witness behaves when the two balancers lose contact.
     pub two_node_partition_policy: TwoNodePartitionPolicy,
-    /// What this node does without a quorum in a larger cluster.
+    /// The behaviour of this node without a quorum in a larger cluster.
     pub no_quorum_policy: NoQuorumPolicy,
     /// This is [`Timing::absence_timeout`], except in the simulator, which shortens it.
     pub absence_timeout: Duration,

@@ -57,7 +57,7 @@ pub enum TwoNodePartitionPolicy {
     Safety,
 }
 
-/// What a balancer in a cluster of three or more nodes does when it cannot reach a quorum.
+/// The behaviour of a balancer that cannot reach a quorum in a cluster of three or more nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NoQuorumPolicy {
     /// The balancer waits for the other nodes or for an operator.

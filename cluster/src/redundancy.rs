@@ -54,7 +54,7 @@ impl FailureEffect {
     }
 }
 
-/// The part that one member plays in the cluster's redundancy.
+/// One member's contribution to the cluster's redundancy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberRedundancy {
     /// The effects of a power loss and of a clean stop. They are `None` for a node that is down, and
@@ -67,6 +67,8 @@ pub struct MemberRedundancy {
     pub round_trip: Option<Duration>,
     /// Whether the member's acknowledgements arrive too late to renew a lease.
     pub is_too_far: bool,
+    /// Whether the member is in contact with this node, and reports a working leader.
+    pub has_quorum: bool,
 }
 
 /// A member whose heartbeats arrive, or this node.
@@ -113,9 +115,17 @@ pub fn assess(state: &State, lease_core: &LeaseStateMachine) -> BTreeMap<NodeId,
         let obstacle =
             attendance.map_or(report.cannot_write.then_some(VoteObstacle::CannotWrite), |a| a.obstacle);
         let (round_trip, is_too_far) = attendance.map_or((None, false), |a| (a.round_trip, a.is_too_far));
+        let has_quorum = report.has_quorum && !obstacle.is_some_and(VoteObstacle::is_lack_of_contact);
         members.insert(
             id,
-            MemberRedundancy { if_crashed: None, if_stopped: None, obstacle, round_trip, is_too_far },
+            MemberRedundancy {
+                if_crashed: None,
+                if_stopped: None,
+                obstacle,
+                round_trip,
+                is_too_far,
+                has_quorum,
+            },
         );
         let peer = lease_core.peer(id);
         let runs =

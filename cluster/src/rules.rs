@@ -88,7 +88,7 @@ pub enum SafetyRule {
     DiskTest,
     /// A node without which nothing can be decided does not wait for a broken disk.
     BypassDisk,
-    /// The only voter gives nobody a vote while it cannot write.
+    /// The only voter promotes no learner while it cannot write.
     NoPromotionInMemory,
     /// A leader that bypasses its disk accepts no administrator's change.
     NoChangeInMemory,

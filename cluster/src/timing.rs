@@ -292,7 +292,7 @@ impl Timing {
     }
 
     /// Returns the longest round trip over which a voter can renew a lease. An acknowledgement must
-    /// last until the next one arrives, even if that one is half an interval late.
+    /// last until its successor arrives, even half an interval late.
     pub fn max_round_trip(&self) -> Duration {
         self.lease_duration.saturating_sub(self.heartbeat_interval * 3 / 2)
     }

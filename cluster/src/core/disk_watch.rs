@@ -5,7 +5,7 @@
 //!
 //! A node that cannot write normally takes no part in decisions. If the cluster could then decide
 //! nothing at all, the node *bypasses* its disk: it still queues every write, but does not wait for
-//! it. After a restart, such a node looks like one that was restored from a backup.
+//! it. After a restart, its store is out of date, like a store restored from a backup.
 //!
 //! Safety: only a sole voter and a node of a pair that prefers availability do this, so no other
 //! quorum relies on a vote that the node may forget. Neither accepts an administrator's change as the

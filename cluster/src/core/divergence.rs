@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use komainu_proto::domain::NodeId;
 
 use super::replica::Replica;
-use crate::lease::{HistoryDigest, PeerView};
+use crate::lease::{ForeignActivity, HistoryDigest, PeerView};
 use crate::raft::RaftId;
 use crate::rules::SafetyRule;
 use crate::state::{ChangeId, MAX_EVENTS, State};
@@ -71,14 +71,24 @@ pub(super) fn check_peers(replica: &Replica) {
     for leader in diverged.iter().filter(|peer| peer.is_leader) {
         lease_core.yield_to_diverged_leader(leader.raft_id, leader.term);
     }
-    // Nodes whose disks were replaced can found a new cluster while this node is off. If they are a
-    // majority of the members, this node's cluster can never have a quorum again.
-    let members: BTreeSet<NodeId> = replica.applied_state.members.iter().map(|m| m.node.id).collect();
+    // Nodes whose disks were replaced can found a new cluster while they cannot hear the only voter
+    // of the old one. That voter serves, so they join it as long as they have nothing to lose.
+    let state = &replica.applied_state;
     let mut foreign = lease_core.nodes_in_other_cluster(replica.now.monotonic);
+    if replica.cluster_id != 0
+        && state.revision == 0
+        && state.lineage.is_empty()
+        && let Some((node, _)) = foreign.iter().find(|(_, activity)| *activity == ForeignActivity::OwnsGroups)
+    {
+        return lease_core.start_replacing_store(*node);
+    }
+    // If such nodes are a majority of the members, and this node has no quorum without them, its
+    // cluster can never have a quorum again.
+    let members: BTreeSet<NodeId> = state.members.iter().map(|m| m.node.id).collect();
     foreign.retain(|(node, _)| members.contains(node));
     if foreign.len() * 2 > members.len()
         && lease_core.leader().is_none()
-        && let Some((node, _)) = foreign.iter().find(|(_, is_serving)| *is_serving)
+        && let Some((node, _)) = foreign.iter().find(|(_, activity)| *activity != ForeignActivity::Idle)
     {
         lease_core.start_replacing_store(*node);
     }

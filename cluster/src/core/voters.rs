@@ -39,9 +39,14 @@ const MAX_PROMOTION_LAG: u64 = 16;
 /// Returns whether the votes of this cluster follow the living nodes. A pair has standalone mode
 /// instead, and a cluster without a configuration is still forming.
 pub(crate) fn votes_can_move(state: &State, lease_core: &LeaseStateMachine) -> bool {
+    // The witness of a single balancer cannot help in any failure, so the balancer must not need it.
+    let roles = || state.members.iter().map(|m| m.node.role);
+    let has_idle_witness = roles().any(|role| role == Role::Balancer)
+        && roles().any(|role| role == Role::Witness)
+        && state.leaving.is_empty();
     state.revision > 0
         && state.solo.is_none()
-        && state.member_node_count() >= MIN_REDUNDANT_VOTERS
+        && (state.member_node_count() >= MIN_REDUNDANT_VOTERS || has_idle_witness)
         && lease_core.can_every_member_read(FIRST_FORMAT_WITH_MOVING_VOTES)
 }
 
@@ -275,6 +280,8 @@ mod tests {
     fn voters_change_one_at_a_time_and_keep_a_majority_present() {
         for (seats, next_leader, expected) in [
             ("Bv Bv Wv", None, &[][..]),
+            ("Bv Wv", None, &["1"]),
+            ("Bvd Wl", None, &[]),
             ("Bv Bv Wva", None, &[]),
             ("Bv Bv Wvf", None, &[]),
             ("Bv Bv Wvg", None, &["12", "1"]),

@@ -40,7 +40,7 @@ use crate::timing::Timing;
 /// Two processes of one node count as a conflict after their heartbeats have overlapped for this
 /// long. A shorter overlap is normal, because datagrams can arrive after their sender has exited.
 const MIN_DUPLICATE_PROCESS_OVERLAP: Duration = Duration::from_secs(1);
-/// Number of consecutive leader heartbeats that must report this node as removed. A single
+/// Number of consecutive heartbeats that must report this node as removed. A single
 /// heartbeat may have been in transit when the node joined.
 const HEARTBEATS_TO_CONFIRM_NODE_REMOVAL: u32 = 3;
 
@@ -69,7 +69,7 @@ pub(super) struct IdentityConflicts {
     /// The peer that revealed that the local clock was set back. That peer has received a timestamp
     /// from this process that is later than the current local time.
     peer_that_saw_clock_rollback: Option<NodeId>,
-    /// Number of consecutive leader heartbeats that reported this node as removed.
+    /// Number of consecutive heartbeats that reported this node as removed.
     removal_report_count: u32,
     /// The peers that have applied entries which do not belong to this node's history.
     pub(super) diverged_peers: Vec<RaftId>,
@@ -193,6 +193,18 @@ impl IdentityConflicts {
         };
     }
 
+    /// Records whether this node is a member, according to a sender with a newer member list.
+    pub(super) fn record_removal_report(&mut self, beat: &Heartbeat, own: &LocalNode) {
+        let Some(known) = beat.receiver_process_and_store_ids else { return };
+        let same_cluster = beat.cluster_id != 0 && beat.cluster_id == own.cluster_id;
+        // A node that was off while it was removed gives up its store when it meets the cluster again.
+        let has_only_copy = own.cluster_id == 0 && own.state_copy_index.is_some_and(|index| index > 0);
+        if same_cluster || beat.is_leader && has_only_copy && !SafetyRule::RemovedStaysOut.is_disabled() {
+            self.removal_report_count =
+                if known.is_removed { self.removal_report_count.saturating_add(1) } else { 0 };
+        }
+    }
+
     /// Checks what a heartbeat's sender knows about this node's process and store. Returns `true`
     /// if the sender remembers a timestamp of this process that is later than `now`. The flag
     /// `settled` is true once all datagrams from this node's earlier processes have arrived.
@@ -207,12 +219,6 @@ impl IdentityConflicts {
         let from = beat.from.node();
         let same_cluster = beat.cluster_id != 0 && beat.cluster_id == own.cluster_id;
         let Some(known) = beat.receiver_process_and_store_ids else { return false };
-        // A node that was off while it was removed gives up its store when it meets the cluster again.
-        let has_only_copy = own.cluster_id == 0 && own.state_copy_index.is_some_and(|index| index > 0);
-        if beat.is_leader && (same_cluster || has_only_copy && !SafetyRule::RemovedStaysOut.is_disabled()) {
-            self.removal_report_count =
-                if known.is_removed { self.removal_report_count.saturating_add(1) } else { 0 };
-        }
         if !same_cluster {
             return false;
         }

@@ -31,7 +31,7 @@ use super::pacing::{FIRST_FORMAT_WITH_PACING, Pace, Pacing};
 use super::pause::PauseDetector;
 use super::peer_timing::PeerTimings;
 use super::peers::{Peer, PeerTable, PeerView};
-use super::rejected_peers::{DecryptFailure, LocalClusterStatus, RejectedPeers};
+use super::rejected_peers::{DecryptFailure, ForeignActivity, LocalClusterStatus, RejectedPeers};
 use super::rivals::Rivals;
 use super::tenure::{GroupTenure, TenureChange, Tenures};
 use super::timeline::{DivergedLogAction, LogDivergenceTracker};
@@ -915,7 +915,7 @@ impl LeaseStateMachine {
 
     /// Returns the nodes that now belong to another cluster, and whether each of them leads or owns
     /// a group there.
-    pub(crate) fn nodes_in_other_cluster(&self, now: Instant) -> Vec<(NodeId, bool)> {
+    pub(crate) fn nodes_in_other_cluster(&self, now: Instant) -> Vec<(NodeId, ForeignActivity)> {
         let window = self.timing.max_election_timeout.as_nanos() as u64;
         self.rejected_peers.nodes_in_other_cluster(Instant(now.0.saturating_sub(window)))
     }
@@ -1195,8 +1195,12 @@ impl LeaseStateMachine {
         }
         let has_cluster = self.local_node.cluster_id != 0 && beat.cluster_id != 0;
         if has_cluster && beat.cluster_id != self.local_node.cluster_id {
-            let works = beat.is_leader || !beat.held_leases.is_empty();
-            self.rejected_peers.record_cluster_id_mismatch(from, works, self.now);
+            let activity = match (beat.held_leases.is_empty(), beat.is_leader) {
+                (false, _) => ForeignActivity::OwnsGroups,
+                (true, true) => ForeignActivity::Leads,
+                (true, false) => ForeignActivity::Idle,
+            };
+            self.rejected_peers.record_cluster_id_mismatch(from, activity, self.now);
             return Err(HeartbeatIgnoreReason::OtherCluster);
         }
         self.rejected_peers.clear_cluster_id_mismatch(node);
@@ -1406,6 +1410,15 @@ impl LeaseStateMachine {
         // After the minimum election timeout, no datagram from this node's previous process is
         // still in transit.
         let settled = now >= self.follower_state.started_at.saturating_add(self.timing.min_election_timeout);
+        // Without a leader, a removed node could take the silence for a failure and continue alone.
+        let knows_members = beat.is_leader
+            || self.leader().is_none()
+                && beat.raft_log_history_id == self.log_divergence_tracker.own_log_history_id
+                && beat.applied_index > self.local_node.applied_index
+                && !SafetyRule::RemovedStaysOut.is_disabled();
+        if knows_members {
+            self.identity_conflicts.record_removal_report(beat, &self.local_node);
+        }
         if self.identity_conflicts.check_identity_reported_by_peer(
             beat,
             &self.local_node,
@@ -1529,7 +1542,8 @@ impl LeaseStateMachine {
     /// node.
     pub(super) fn known_process_and_store_ids(&self, node: NodeId) -> Option<ReceiverProcessAndStoreIds> {
         // A leader may not know all members until the first entry of its term is applied.
-        let certain = self.leader_state.as_ref().is_some_and(|l| l.first_entry_applied);
+        // The receiver decides for itself whether a follower's member list is newer than its own.
+        let certain = self.leader_state.as_ref().is_none_or(|l| l.first_entry_applied);
         let removed = certain && !self.peers.is_member(node);
         self.identity_conflicts.known_process_and_store_ids(
             &self.peers.last_heartbeat(node)?.heartbeat,

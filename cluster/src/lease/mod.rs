@@ -164,5 +164,6 @@ pub use limits::MAX_PEERS;
 pub use output::Output;
 pub use peers::PeerView;
 pub use rejected_peers::DecryptFailure;
+pub(crate) use rejected_peers::ForeignActivity;
 pub use tenure::{GroupTenure, TenureChange, TenureEnd};
 pub use voting_report::VotingReport;

@@ -443,7 +443,7 @@ impl PeerTable {
     }
 
     /// Returns whether the other voters can form a quorum. A voter counts only if it is alive, can
-    /// write, is not shutting down, and is in contact with the one that would lead.
+    /// write, is not shutting down, and is in contact with the future leader.
     pub(super) fn others_form_quorum(&self, voters: &[RaftId], me: RaftId, now: Instant) -> bool {
         let available = || {
             voters.iter().filter(|id| **id != me).filter_map(|id| {

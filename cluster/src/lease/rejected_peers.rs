@@ -38,14 +38,23 @@ pub(super) enum LocalClusterStatus {
     HasLeader,
 }
 
+/// The activity of a node in another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForeignActivity {
+    Idle,
+    /// The node leads, and owns no group.
+    Leads,
+    OwnsGroups,
+}
+
 /// The nodes whose heartbeats were rejected. Each key is the node id that this node expects at the
 /// sender's address.
 #[derive(Debug, Default)]
 pub(super) struct RejectedPeers {
     /// Nodes whose heartbeats cannot be decrypted.
     decrypt_failures: BTreeMap<NodeId, (SocketAddr, Instant, DecryptFailure)>,
-    /// Nodes that belong to another cluster, and whether they lead or own a group there.
-    in_other_cluster: BTreeMap<NodeId, (RaftId, bool)>,
+    /// Nodes that belong to another cluster.
+    in_other_cluster: BTreeMap<NodeId, (RaftId, ForeignActivity)>,
     /// Nodes with different timing settings, with their names and settings.
     timing_mismatches: BTreeMap<NodeId, (String, Timing)>,
     /// For each node in `in_other_cluster` or `timing_mismatches`, the time at which its heartbeat
@@ -73,12 +82,16 @@ impl RejectedPeers {
         self.decrypt_failures.insert(node, (source, now, rejection));
     }
 
-    /// Records that a node belongs to another cluster. `is_serving` is true if it leads or owns a
-    /// group there.
-    pub(super) fn record_cluster_id_mismatch(&mut self, from: RaftId, is_serving: bool, now: Instant) {
+    /// Records that a node belongs to another cluster.
+    pub(super) fn record_cluster_id_mismatch(
+        &mut self,
+        from: RaftId,
+        activity: ForeignActivity,
+        now: Instant,
+    ) {
         let node = from.node();
         if self.in_other_cluster.len() < MAX_PEERS || self.in_other_cluster.contains_key(&node) {
-            self.in_other_cluster.insert(node, (from, is_serving));
+            self.in_other_cluster.insert(node, (from, activity));
             self.rejected_at.insert(node, now);
         }
     }
@@ -88,14 +101,13 @@ impl RejectedPeers {
         self.in_other_cluster.remove(&node);
     }
 
-    /// Returns the nodes that were heard in another cluster after `since`, and whether each of them
-    /// leads or owns a group there.
-    pub(super) fn nodes_in_other_cluster(&self, since: Instant) -> Vec<(NodeId, bool)> {
+    /// Returns the nodes that were heard in another cluster after `since`.
+    pub(super) fn nodes_in_other_cluster(&self, since: Instant) -> Vec<(NodeId, ForeignActivity)> {
         let is_recent = |node: &NodeId| self.rejected_at.get(node).is_some_and(|at| *at > since);
         self.in_other_cluster
             .iter()
             .filter(|(node, _)| is_recent(node))
-            .map(|(node, (_, serves))| (*node, *serves))
+            .map(|(node, (_, activity))| (*node, *activity))
             .collect()
     }
 
@@ -136,11 +148,14 @@ impl RejectedPeers {
         let timing_warnings =
             timing_warnings.map(|(id, (name, theirs))| timing_mismatch_warning(*id, name, timing, theirs));
         let foreign = self.in_other_cluster.iter().filter(|(id, _)| is_recent(id));
-        let foreign = foreign.map(|(id, (_, is_serving))| match (standing, is_serving) {
-            (LocalClusterStatus::NoLeader, _) => Warning::ForeignClusterNoQuorum { node_id: id.0 },
-            (LocalClusterStatus::OnlyVoter, true) => Warning::ForeignClusterFoundedAlone { node_id: id.0 },
-            _ => Warning::ForeignCluster { node_id: id.0 },
-        });
+        let foreign =
+            foreign.map(|(id, (_, activity))| match (standing, *activity != ForeignActivity::Idle) {
+                (LocalClusterStatus::NoLeader, _) => Warning::ForeignClusterNoQuorum { node_id: id.0 },
+                (LocalClusterStatus::OnlyVoter, true) => {
+                    Warning::ForeignClusterFoundedAlone { node_id: id.0 }
+                }
+                _ => Warning::ForeignCluster { node_id: id.0 },
+            });
         let undecryptable =
             self.decrypt_failures.iter().filter(|(_, (_, at, _))| now.duration_since(*at) < WARNING_LIFETIME);
         let undecryptable = undecryptable
@@ -184,7 +199,7 @@ mod tests {
         let (timing, foreign) = (Timing::default(), RaftId::new(NodeId(2), 1));
         let count_warnings =
             |s: &RejectedPeers, at| s.warnings(LOCAL_NODE, &timing, LocalClusterStatus::HasLeader, at).len();
-        s.record_cluster_id_mismatch(foreign, false, Instant(0));
+        s.record_cluster_id_mismatch(foreign, ForeignActivity::Idle, Instant(0));
         assert!(
             s.must_ignore_raft_messages(foreign, true)
                 && !s.must_ignore_raft_messages(RaftId::new(NodeId(2), 2), true),
@@ -220,13 +235,13 @@ mod tests {
         let here = |s: &RejectedPeers, standing| {
             s.warnings(LOCAL_NODE, &Timing::default(), standing, Instant(0))[0].code() != "foreign_cluster"
         };
-        s.record_cluster_id_mismatch(RaftId::new(NodeId(2), 1), true, Instant(0));
+        s.record_cluster_id_mismatch(RaftId::new(NodeId(2), 1), ForeignActivity::Leads, Instant(0));
         assert!(
             here(&s, LocalClusterStatus::NoLeader)
                 && here(&s, LocalClusterStatus::OnlyVoter)
                 && !here(&s, LocalClusterStatus::HasLeader)
         );
-        s.record_cluster_id_mismatch(RaftId::new(NodeId(2), 1), false, Instant(0));
+        s.record_cluster_id_mismatch(RaftId::new(NodeId(2), 1), ForeignActivity::Idle, Instant(0));
         assert!(
             here(&s, LocalClusterStatus::NoLeader) && !here(&s, LocalClusterStatus::OnlyVoter),
             "an idle foreign cluster must not be preferred"

@@ -7,7 +7,7 @@ use komainu_proto::domain::NodeId;
 
 use crate::state::MAX_MEMBERS;
 
-/// What a node reports about its own ability to vote, and about its contact with the other members.
+/// A node's report on its own ability to vote, and on its contact with the other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VotingReport {
     /// Whether the sender's disk rejects writes or does not complete them.

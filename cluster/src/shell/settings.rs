@@ -44,9 +44,9 @@ pub struct ClusterNodeSettings {
 /// Settings for standalone mode.
 #[derive(Clone)]
 pub struct PairSettings {
-    /// What this node does when its only peer is unreachable.
+    /// The behaviour of this node when its only peer is unreachable.
     pub peer_loss_policy: TwoNodePartitionPolicy,
-    /// What this node does without a quorum in a larger cluster.
+    /// The behaviour of this node without a quorum in a larger cluster.
     pub no_quorum_policy: NoQuorumPolicy,
     /// A second network path between two balancers. Without it, they use only the cluster network.
     pub backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,

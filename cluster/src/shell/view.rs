@@ -39,7 +39,7 @@ pub struct ClusterView {
     pub is_voter: bool,
     /// Every node that is a member or is listed in the node file, sorted by ID.
     pub members: Vec<MemberView>,
-    /// What the failure of each member would do to the VIPs.
+    /// The effect that each member's failure would have on the VIPs.
     pub redundancy: BTreeMap<NodeId, MemberRedundancy>,
     /// The leases that this node holds, ordered by group. The leader also lists the leases that it
     /// has granted.

@@ -81,12 +81,15 @@ impl ClusterViewBuilder {
             let entries = state.members.iter().filter(|p| p.node.id == m.node.id);
             // Warn about a lost Raft store only if the member list shows the node as a voter. A
             // node with only a non-voter entry has just joined and has lost nothing.
-            entries.clone().any(|p| p.voter)
+            entries.clone().any(|p| p.voter) && !lease_core.is_removed()
         });
         let replaced: Vec<Warning> =
             replaced.map(|m| Warning::VoteNotMoved { node: m.node.name.clone() }).collect();
         let notes = lock_or_panic(&self.warnings).clone();
+        // Raft forgets a leader only when it starts an election, and a learner never starts one.
+        let leader = if view.is_voter { view.leader } else { lease_core.leader().map(|(id, _)| id.node()) };
         ClusterView {
+            leader,
             members,
             redundancy: redundancy::assess(state, lease_core),
             leases: leases.collect(),

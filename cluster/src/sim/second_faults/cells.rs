@@ -26,7 +26,7 @@ pub(super) struct Cell {
     pub(super) is_late: bool,
 }
 
-/// What the clients got in a cell that has passed.
+/// The outcome for the clients in a cell that has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Outcome {
     Served,

@@ -19,7 +19,7 @@ pub const FIRST_SECOND_FAULT_SEED: u64 = 3 << 40;
 type Story = fn(&mut World, &mut Random, Site) -> Result<(), String>;
 
 /// The stories, each with the kinds of cluster that it applies to.
-const STORIES: [(Story, &[Site]); 14] = [
+const STORIES: [(Story, &[Site]); 16] = [
     (two_faults, &Site::ALL),
     (two_faults, &[Site::Witness]),
     (partition_and_second_fault, &[Site::Witness]),
@@ -28,8 +28,10 @@ const STORIES: [(Story, &[Site]); 14] = [
     (site_shutdown, &[Site::Witness]),
     (witness_leads, &[Site::Witness]),
     (removal, &[Site::Witness, Site::AvailabilityPair]),
+    (balancer_is_removed, &[Site::Witness, Site::WitnessOrStandalone]),
     (only_voter_loses_its_disk, &[Site::Witness]),
     (only_voter_restarts_from_old_disk, &[Site::Witness]),
+    (others_found_an_empty_cluster, &[Site::Witness]),
     (only_voter_cannot_write, &[Site::Witness]),
     (distant_witness, &[Site::Witness]),
     (change_without_disks, &[Site::AvailabilityPair]),
@@ -206,6 +208,28 @@ fn removal(w: &mut World, r: &mut Random, site: Site) -> Result<(), String> {
     }
 }
 
+/// A balancer is removed while it is off. The other balancer does not need the witness, and the
+/// witness alone keeps the removed one from serving.
+fn balancer_is_removed(w: &mut World, r: &mut Random, _: Site) -> Result<(), String> {
+    let node = owner(w)?;
+    let removed = 3 - node;
+    pick(r, &[Crash(removed), Stop(removed)]).apply(w)?;
+    w.run_for(500 * MS + r.below(2_000 * MS))?;
+    let leader = w.leader().ok_or("the cluster has no leader")?;
+    w.submit_request(leader, Request::Leave { node: NodeId(removed), requested_by: "operator".to_owned() })?;
+    w.run_for(2_000 * MS)?;
+    if r.below(2) == 0 {
+        Crash(WITNESS).apply(w)?;
+        let is_down = |w: &World| w.group_owner(GROUP).is_none();
+        return expect(!w.run_until(w.now + 2_000 * MS, is_down)?, "the last balancer needs the witness");
+    }
+    Crash(node).apply(w)?;
+    w.start_node(removed)?;
+    let is_served = |w: &World| w.group_owner(GROUP).is_some();
+    w.run_for(500 * MS)?;
+    expect(!w.run_until(w.now + 10_000 * MS, is_served)?, "the removed node serves")
+}
+
 /// The only voter loses its disk just after it has acknowledged a change.
 fn only_voter_loses_its_disk(w: &mut World, r: &mut Random, _: Site) -> Result<(), String> {
     site::apply_and_settle(w, Crash(WITNESS))?;
@@ -238,6 +262,26 @@ fn only_voter_restarts_from_old_disk(w: &mut World, _: &mut Random, _: Site) -> 
     w.run_for(1_000 * MS)?;
     w.start_node(node)?;
     w.run_for(2_000 * MS)
+}
+
+/// Both other nodes get new disks, and start where they cannot hear the only voter.
+fn others_found_an_empty_cluster(w: &mut World, _: &mut Random, _: Site) -> Result<(), String> {
+    site::apply_and_settle(w, Crash(WITNESS))?;
+    let node = owner(w)?;
+    for other in [3 - node, WITNESS] {
+        Cut(node, other).apply(w)?;
+        history::perform(w, &HistoryAction::Wipe { node: other })?;
+        w.start_node(other)?;
+    }
+    w.run_for(8_000 * MS)?;
+    for other in [3 - node, WITNESS] {
+        Cut(node, other).repair(w)?;
+    }
+    let is_whole = |w: &World| {
+        let states = || (1..=3).filter_map(|n| w.node_process(n)).map(|p| p.raft_core.applied_state());
+        states().filter(|state| state.revision > 0).count() == 3
+    };
+    expect(w.run_until(w.now + 10_000 * MS, is_whole)?, "the empty cluster does not join the serving node")
 }
 
 /// The only voter's disk breaks before the witness returns. The owner must not depend on another node.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use komainu_cluster::api::NodeIdentity;
 use komainu_cluster::flowsync::PeerStatus;
+use komainu_cluster::redundancy::{FailureEffect, MemberRedundancy};
 use komainu_cluster::shell::{MemberView, QuorumKind, StallStats};
 use komainu_cluster::state::{Certificate, CertificateOrder, Change, Command, State};
 use komainu_cluster::time::Instant;
@@ -197,7 +198,18 @@ fn snapshot_with_all_metrics() -> MetricsSnapshot {
             pair_status: komainu_cluster::core::TwoNodeClusterStatus::unpaired("a test"),
             warnings: vec![],
             log_has_busy_backend: false,
-            redundancy: Default::default(),
+            redundancy: [(
+                NodeId(1),
+                MemberRedundancy {
+                    if_crashed: Some(FailureEffect::NoStandby),
+                    if_stopped: Some(FailureEffect::NoStandby),
+                    obstacle: None,
+                    round_trip: None,
+                    is_too_far: false,
+                    has_quorum: true,
+                },
+            )]
+            .into(),
             state_copy: None,
             has_lost_state: false,
             unmerged_states: Vec::new(),
