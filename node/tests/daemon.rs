@@ -444,7 +444,7 @@ fn first_of_three_nodes_reports_the_missing_nodes() {
     let status = fixture.run_cli_ok(&["status"]);
     assert!(status.contains("it needs 2 of its 3 nodes and has 1"), "{status}");
     assert!(
-        status.contains(&format!("node 1 at {two}")) && status.contains("a majority of the nodes"),
+        status.contains(&format!("node 1 at {two}")) && status.contains("a majority of the voters"),
         "{status}"
     );
     assert!(!status.contains("node node"), "{status}");

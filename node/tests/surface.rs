@@ -294,6 +294,7 @@ fn sample_cli_json_outputs() -> Vec<(&'static str, Value)> {
         fit: Some(true),
         is_member: Some(true),
         proxy_serves: Some(true),
+        round_trip_us: Some(250),
         ..Default::default()
     };
     let backend = wire::BackendStatus {

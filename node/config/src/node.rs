@@ -98,7 +98,7 @@ words! {
 }
 
 words! {
-    /// What a balancer in a cluster of three or more nodes does when it cannot reach a quorum.
+    /// The behaviour of a balancer that cannot reach a quorum in a cluster of three or more nodes.
     NoQuorum, "no_quorum" {
         /// The balancer waits for the other nodes or for an operator.
         Wait = "wait",
@@ -185,7 +185,7 @@ pub struct ClusterNetwork {
     pub listen: SocketAddr,
     /// How a pair without a witness behaves when its nodes lose contact.
     pub two_node_policy: Pair,
-    /// What this balancer does without a quorum in a larger cluster.
+    /// The behaviour of this balancer without a quorum in a larger cluster.
     pub no_quorum_policy: NoQuorum,
     /// The file with the shared secret that encrypts messages between nodes. Always present if
     /// there are peers.

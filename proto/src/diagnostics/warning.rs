@@ -61,6 +61,11 @@ catalogue! {
             "Start the unreachable nodes, because the VIPs are down without them. If they are switched off \
              and cannot be started, run `komainu node force` on the remaining balancer.";
 
+        /// The cluster has a leader, but the queried node cannot reach it.
+        LeaderUnreachable "leader_unreachable" Warning [] { node: String }
+            => format!("This node cannot reach the leader, but node {node} can, so this status is out of date."),
+            "Run `komainu status` on that node, and repair the cluster network.";
+
         /// Other nodes are running, but they cannot vote or have lost their votes.
         QuorumImpossible "quorum_impossible" Critical [] { voters: String }
             => format!("The reachable nodes cannot form a quorum, so the VIPs are down. The voters are: {voters}."),
@@ -75,7 +80,7 @@ catalogue! {
 
         /// A node is running, but a test write has failed or the node lacks recent changes.
         NodeCannotVote "node_cannot_vote" Warning [node] { node: String, reason: String }
-            => format!("Node {node} cannot take part in a failover, because {reason}."),
+            => format!("Node {node} cannot vote, because {reason}."),
             "Check that node's disk, and that the cluster port is open for TCP as well as UDP. After a disk \
              error, restart its daemon.";
 

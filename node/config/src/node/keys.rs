@@ -109,7 +109,7 @@ pub fn node_keys() -> Vec<Key> {
             /// What a pair without a witness does when its nodes lose contact: `availability` or
             /// `safety`. Both nodes must have the same value.
             pair: String = Pair::Availability.to_string();
-            /// What the last balancer of a cluster with a witness does without a quorum: `wait` for an
+            /// Without a quorum, the last balancer of a cluster with a witness can `wait` for an
             /// operator, or continue in `standalone` mode at the risk of a split brain.
             no_quorum: String = NoQuorum::Wait.to_string();
             /// The file with the cluster secret, which peers and stored certificates need. Generate it with

@@ -13,7 +13,12 @@ pub(super) fn redundancy_warnings(view: &ClusterView) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (id, member) in &view.redundancy {
         // A node that is unreachable or receives nothing has its own warning.
-        if let Some(obstacle) = member.obstacle.filter(|obstacle| !obstacle.is_lack_of_contact()) {
+        // Without a leader, no node receives changes, however healthy it is.
+        let is_own_fault = |obstacle: &VoteObstacle| match obstacle {
+            VoteObstacle::NotReplicating => view.leader.is_some(),
+            other => !other.is_lack_of_contact(),
+        };
+        if let Some(obstacle) = member.obstacle.filter(is_own_fault) {
             warnings.push(Warning::NodeCannotVote {
                 node: node_name(view, *id),
                 reason: describe_obstacle(obstacle).to_owned(),
@@ -45,6 +50,13 @@ pub(super) fn redundancy_warnings(view: &ClusterView) -> Vec<Warning> {
         warnings.push(Warning::NoRedundancy { nodes: needed.join(" or ") });
     }
     warnings
+}
+
+/// Returns a warning if this node has no leader although another member has one.
+pub(super) fn leader_unreachable_warning(view: &ClusterView) -> Option<Warning> {
+    let (id, _) = view.redundancy.iter().find(|(id, member)| **id != view.node.id && member.has_quorum)?;
+    (view.leader.is_none() && view.raft_id != 0)
+        .then(|| Warning::LeaderUnreachable { node: node_name(view, *id) })
 }
 
 /// Says why a node cannot take part in a quorum.

@@ -115,7 +115,8 @@ pub fn merge_warnings(
         );
         prepend_reporting_node_names(view, warning);
     }
-    merged.sort_by_key(|warning| Reverse(warning.level()));
+    // Without a quorum, the other critical warnings are only symptoms.
+    merged.sort_by_key(|warning| (Reverse(warning.level()), warning.code != "quorum_impossible"));
     merged
 }
 
@@ -142,6 +143,10 @@ pub fn overall_health(view: &ClusterView, warnings: &[admin::Warning]) -> admin:
 pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
     if let Some(warning) = cluster_not_formed_warning(view) {
         return vec![warning];
+    }
+    // The state is then out of date, so this node cannot tell which VIPs are served.
+    if let Some(warning) = super::redundancy::leader_unreachable_warning(view) {
+        return std::iter::once(warning).chain(membership_warnings(view)).collect();
     }
     let mut warnings: Vec<Warning> = no_leader_warning(view).into_iter().collect();
     warnings.extend(conflict_warnings(view));
