@@ -100,6 +100,9 @@ fn force_works_although_a_witness_without_a_vote_is_running() {
     assert!(
         site.wait_for_warning(&standby, "quorum_impossible").contains(&format!("The voters are: {owner}."))
     );
+    let status = site.bed.cluster.status(&standby).unwrap();
+    assert_eq!((status.cluster.leader, status.warnings[0].code.as_str()), (None, "quorum_impossible"));
+    assert!(status.has_warning("group_without_owner") && !status.has_warning("node_cannot_vote"));
     site.force_after_outage(&standby);
     site.bed.cluster.start(&owner).unwrap();
     site.wait_until_whole();

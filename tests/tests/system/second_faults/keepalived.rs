@@ -27,7 +27,12 @@ fn is_echoed(service: SocketAddr) -> bool {
     TcpStream::connect_timeout(&service, REQUEST_TIMEOUT).and_then(exchange).is_ok()
 }
 
+/// The kernel would keep forwarding without keepalived, so a crash also unplugs the node.
 fn crash(pair: &mut KeepalivedPair, node: &str) {
+    pair.pause(node);
+    for interface in pair.lab().host(node).interfaces() {
+        pair.lab().unplug_cable(node, &interface.segment).unwrap();
+    }
     pair.kill(node);
     pair.clear_kernel_state(node).unwrap();
 }
@@ -41,12 +46,15 @@ fn keepalived_serves_after_the_same_failures() {
         ("the standby crashes", |pair, _, standby| crash(pair, standby)),
         ("the owner stops", |pair, owner, _| pair.stop_node(owner).unwrap()),
         ("the owner crashes", |pair, owner, _| crash(pair, owner)),
-        ("the standby receives no advertisements", |pair, owner, standby| {
+        ("the standby receives nothing", |pair, owner, standby| {
             pair.lab().partition_one_way("client", standby, SERVICE_SEGMENT).unwrap();
             pair.lab().partition_one_way(owner, standby, SERVICE_SEGMENT).unwrap();
         }),
         ("only one balancer boots", |pair, owner, standby| {
             [standby, owner].into_iter().for_each(|node| crash(pair, node));
+            for interface in pair.lab().host(standby).interfaces() {
+                pair.lab().plug_cable(standby, &interface.segment).unwrap();
+            }
             pair.start_node(standby).unwrap();
         }),
     ];

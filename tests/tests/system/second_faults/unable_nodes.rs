@@ -37,10 +37,7 @@ fn broken_disk_of_the_witness_is_reported_and_does_not_block_force() {
     let mut site = Site::start(Kind::Witness);
     let (owner, standby) = (site.owner.clone(), site.standby.clone());
     site.break_disk(WITNESS);
-    assert!(
-        site.wait_for_warning(&owner, "node_cannot_vote")
-            .contains("wit cannot take part in a failover, because its disk")
-    );
+    assert!(site.wait_for_warning(&owner, "node_cannot_vote").contains("wit cannot vote, because its disk"));
     site.wait_for_warning(&owner, "no_redundancy");
     site.crash(&owner);
     site.force_after_outage(&standby);
@@ -109,6 +106,8 @@ fn leader_whose_program_fails_hands_over_behind_a_partition() {
     site.survive("the balancers are cut apart, the owner's program stops", |site| {
         site.programs.iter_mut().find(|program| program.name() == owner).unwrap().kill();
     });
+    let status = site.wait_for_status(&owner, "leader_unreachable", |s| s.has_warning("leader_unreachable"));
+    assert!(!status.has_warning("group_without_owner"), "{:?}", status.warnings);
 }
 
 #[test]
