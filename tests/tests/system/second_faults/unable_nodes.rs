@@ -162,7 +162,18 @@ fn owner_serves_again_after_both_other_nodes_are_reverted() {
         let (store, backup) = paths(&site, node);
         copy(&store, &backup);
     }
-    site.bed.cluster.cli_expect_success(&site.owner, &["backend", "weight", "web/be1", "7"]).unwrap();
+    for weight in 2..=7 {
+        site.bed
+            .cluster
+            .cli_expect_success(&site.owner, &["backend", "weight", "web/be1", &weight.to_string()])
+            .unwrap();
+    }
+    // The owner must know that both nodes have stored more than their copies hold.
+    let revision = site.bed.cluster.status(&site.owner).unwrap().cluster.revision;
+    for node in &others {
+        site.wait_for_status(node, "the change", |s| s.cluster.revision == revision);
+    }
+    site.wait_until_served();
     site.survive("the standby and the witness are reverted", |site| {
         others.iter().for_each(|node| site.crash(node));
         for node in &others {
@@ -172,4 +183,7 @@ fn owner_serves_again_after_both_other_nodes_are_reverted() {
         site.bed.cluster.start_all().unwrap();
     });
     site.wait_until_whole();
+    for node in site.bed.cluster.node_names() {
+        site.wait_for_status(&node, "the owner's state", |s| s.cluster.revision == revision);
+    }
 }
