@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
-use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_tests::chaos::ClusterType;
@@ -65,6 +65,15 @@ impl EpisodeRunner {
         let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, topology);
         // Each episode has its own monitor, because some episodes allow two owners.
         bed.stop_vip_monitor();
+        // A power loss empties the ARP cache. A cut in one direction would then drop the ARP replies,
+        // and so become a complete partition.
+        for (node, peer) in [("lb1", "lb2"), ("lb2", "lb1")] {
+            for segment in [CLUSTER_SEGMENT, SERVICE_SEGMENT] {
+                let (address, mac) =
+                    (bed.host(peer).ipv4_address(segment), bed.host(peer).interface_on_segment(segment).mac);
+                bed.host(node).set_neighbour(segment, address, mac).unwrap();
+            }
+        }
         if let Some(policy) = cluster_type.pair_policy() {
             let gateway = format!("gateway = \"{}\"", bed.client().ipv4_address(SERVICE_SEGMENT));
             for node in ["lb1", "lb2"] {
