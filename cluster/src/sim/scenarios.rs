@@ -681,7 +681,10 @@ fn nodes_join_and_leave_while_running() {
     // A removed node stays out although it still has its store.
     w.start_node(1).unwrap();
     w.run_for(1_000 * MS).unwrap();
-    assert_eq!(w.node_process(4).unwrap().raft_core.voters().count(), 2);
+    let core = &w.node_process(4).unwrap().raft_core;
+    let members: Vec<u64> = core.applied_state().members.iter().map(|m| m.node.id.0).collect();
+    let voters: Vec<u64> = core.voters().map(|id| id.node().0).collect();
+    assert_eq!((members, voters), (vec![3, 4], vec![4]), "the last balancer votes alone");
 }
 
 #[test]
