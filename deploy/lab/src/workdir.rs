@@ -45,7 +45,7 @@ pub fn clean_up_on_signals() {
                 }
             });
             for dir in ACTIVE_WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-                let _ = std::fs::remove_dir_all(dir);
+                remove_with_mounts(dir);
             }
             // Use the exit status that a shell reports for a process killed by this signal.
             std::process::exit(128 + number);
@@ -95,6 +95,16 @@ impl Drop for WorkDir {
     }
 }
 
+/// Removes a directory in which an interrupted test may have left file systems mounted.
+fn remove_with_mounts(dir: &Path) {
+    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(Path::new);
+    for mount_point in mount_points.filter(|point| point.starts_with(dir)) {
+        let _ = nix::mount::umount2(mount_point, nix::mount::MntFlags::MNT_DETACH);
+    }
+    let _ = std::fs::remove_dir_all(dir);
+}
+
 /// Returns the path to which a kept directory is renamed.
 pub(crate) fn preserved_dir_path(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -114,7 +124,7 @@ fn remove_stale_dirs(base: &Path) {
         };
         // PIDs are reused, so also compare the process start time.
         if process_start_time(pid as u32) != Some(started) {
-            let _ = std::fs::remove_dir_all(entry.path());
+            remove_with_mounts(&entry.path());
         }
     }
 }
