@@ -68,10 +68,8 @@ fn keepalived_serves_after_the_same_failures() {
         let client = RequestRepeater::start(&host, move || is_echoed(service));
         fail(&mut pair, &owner, if owner == "lb1" { "lb2" } else { "lb1" });
         std::thread::sleep(OBSERVATION_TIME);
-        println!(
-            "gap | keepalived: {name} | nat {:.2?} | served at the end: {}",
-            client.stop(),
-            is_served().is_ok()
-        );
+        wait_for(&format!("keepalived to serve after {name}"), CLUSTER_STATE_WAIT_TIMEOUT, is_served)
+            .unwrap();
+        println!("gap | keepalived: {name} | nat {:.2?}", client.stop());
     }
 }
