@@ -439,8 +439,8 @@ pub struct SetupArgs {
     /// Address of a witness
     #[arg(long, value_name = "IP[:PORT]", conflicts_with = "join")]
     pub witness: Option<String>,
-    /// What the last balancer does if the witness and the other balancer have both failed: wait for an
-    /// operator, or continue in standalone mode at the risk of a split brain [default: wait]
+    /// Policy for a balancer that has lost the quorum: wait for an operator, or continue in standalone
+    /// mode at the risk of a split brain [default: wait]
     #[arg(long, value_name = "wait|standalone", conflicts_with = "join")]
     pub no_quorum: Option<String>,
     /// Address of the web console, or none to disable it [default: the --listen address, port 7803]
