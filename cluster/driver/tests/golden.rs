@@ -110,7 +110,7 @@ fn format_1_commands_round_trip_without_losing_fields() {
 
 #[test]
 fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
-    for (format, commands) in [(2, 10), (3, 12), (4, 8), (5, 5), (6, 13), (7, 2), (8, 7)] {
+    for (format, commands) in [(2, 10), (3, 12), (4, 8), (5, 5), (6, 13), (7, 2), (8, 7), (9, 9)] {
         let text = read_golden_text(&format!("../v{format}/commands.txt"));
         for line in text.lines() {
             let (name, rest) = line.split_once(' ').unwrap();
@@ -165,12 +165,12 @@ fn version_and_format_are_newer_than_the_last_release() {
     );
 }
 
-/// Copies the golden store into a new temporary directory.
-fn store_directory() -> tempfile::TempDir {
+/// Copies the golden store of `format` into a new temporary directory.
+fn store_directory(format: u8) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    for line in read_golden_text("store.txt").lines() {
+    for line in read_golden_text(&format!("../v{format}/store.txt")).lines() {
         let (len, name) = line.split_once(' ').unwrap();
-        let mut bytes = fs::read(golden_path("store").join(name)).unwrap();
+        let mut bytes = fs::read(golden_path(&format!("../v{format}/store")).join(name)).unwrap();
         bytes.resize(len.parse().unwrap(), 0);
         let path = dir.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -185,7 +185,7 @@ const FIELDS_WHOSE_TEXT_MAY_CHANGE: [&str; 5] = ["reason", "action", "how", "lin
 
 #[test]
 fn golden_store_opens_and_replays_without_data_loss() {
-    let dir = store_directory();
+    let dir = store_directory(1);
     let mut opened = store::open(dir.path()).unwrap();
     assert_eq!(opened.quarantined_stores, []);
     let restored = opened.store.load().unwrap().unwrap();
@@ -236,6 +236,33 @@ fn golden_store_opens_and_replays_without_data_loss() {
         &[],
         "the state as it was written",
     );
+}
+
+#[test]
+fn golden_retired_store_and_state_copies_open_without_data_loss() {
+    let dir = store_directory(9);
+    let mut opened = store::open(dir.path()).unwrap();
+    assert_eq!(opened.quarantined_stores, []);
+    let restored = opened.store.load().unwrap().unwrap();
+    assert_eq!((restored.raft_id, restored.is_retired), (RaftId(RAFT_IDS[0]), true));
+    let retired = SnapshotData::decode(&restored.snapshot.data).unwrap().cluster_state;
+    assert!(retired.user("retired").is_some());
+    let copies = opened.store.load_state_copies();
+    assert_eq!((copies.unmerged.len(), copies.has_damaged_store), (1, false));
+    for (copy, user) in [(&copies.unmerged[0], "unmerged"), (&copies.last_good.unwrap(), "last")] {
+        assert_eq!(copy.cluster_id, RAFT_IDS[0]);
+        assert!(copy.state.user(user).is_some() && !retired.lineage.includes(&copy.state.lineage), "{user}");
+    }
+}
+
+#[test]
+fn golden_rotated_key_file_keeps_all_its_secrets() {
+    let key = ClusterKey::from_text(&read_golden_text("../v9/cluster.key")).unwrap();
+    let keyring = key.keyring();
+    assert_eq!(keyring.all_secrets().map(|secret| secret.0[0]).collect::<Vec<_>>(), [2, 3, 1]);
+    assert!(keyring.is_rotation_unfinished());
+    let stored = decode_hex(read_golden_text("../v9/stored_secret.txt").trim_end());
+    assert_eq!(key.decrypt_stored_secret("golden", &stored).unwrap(), b"private key");
 }
 
 #[test]

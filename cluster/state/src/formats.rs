@@ -21,7 +21,7 @@ use std::sync::LazyLock;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 /// The newest replication format that this release can read.
-pub const NEWEST_REPLICATION_FORMAT: u8 = 9;
+pub const NEWEST_REPLICATION_FORMAT: u8 = 10;
 /// The replication format of the first release. A node whose heartbeats name no format is assumed
 /// to use this one.
 pub const FIRST_REPLICATION_FORMAT: u8 = 1;
@@ -66,6 +66,7 @@ pub(super) static COMMAND_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = La
         AllowedJsonKeys::parse(include_str!("../formats/v6-command-keys.txt")),
         AllowedJsonKeys::parse(include_str!("../formats/v7-command-keys.txt")),
         AllowedJsonKeys::parse(include_str!("../formats/v8-command-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../formats/v9-command-keys.txt")),
     ])
 });
 /// The JSON keys and enum values that the replicated state may contain in each earlier replication
@@ -80,6 +81,7 @@ pub(super) static STATE_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = Lazy
         AllowedJsonKeys::parse(include_str!("../formats/v6-state-keys.txt")),
         AllowedJsonKeys::parse(include_str!("../formats/v7-state-keys.txt")),
         AllowedJsonKeys::parse(include_str!("../formats/v8-state-keys.txt")),
+        AllowedJsonKeys::parse(include_str!("../formats/v9-state-keys.txt")),
     ])
 });
 
@@ -235,7 +237,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
 /// The JSON paths of new fields that an earlier release may safely drop. Either an older field
 /// holds the same information as text, or this release can work without the field. These fields do
 /// not require a newer replication format.
-const FIELDS_OLDER_RELEASES_MAY_DROP: [&str; 11] = [
+const FIELDS_OLDER_RELEASES_MAY_DROP: [&str; 14] = [
     ".lineage",
     ".removed",
     ".solo.skips_revisions",
@@ -244,6 +246,9 @@ const FIELDS_OLDER_RELEASES_MAY_DROP: [&str; 11] = [
     ".orders[].error_from_attempt",
     ".change.order_progress.order.error_from_attempt",
     ".events[].data",
+    ".conflicts[].state.events[].data",
+    ".change.merge.offered.events[].data",
+    ".change.merge.offered.conflicts[].state.events[].data",
     ".results[].result.Ok.warnings[].data",
     ".alerts.reported.active",
     ".change.alert_reported.reported.active",

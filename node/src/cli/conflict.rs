@@ -21,7 +21,7 @@ use super::{CliError, confirm};
 ///
 /// # Errors
 /// The node does not respond, or runs a release that keeps no states.
-pub(super) async fn fetch_conflicts(client: &Client) -> Result<Vec<Conflict>, CliError> {
+async fn fetch_conflicts(client: &Client) -> Result<Vec<Conflict>, CliError> {
     let mut admin = client.admin_grpc_client.clone();
     let call = async {
         admin.conflict_list(ConflictListRequest {}).await.map_err(|status| match status.code() {

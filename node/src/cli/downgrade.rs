@@ -1,16 +1,11 @@
 //! Checks whether the previous release could read the cluster's state.
 
-use std::path::Path;
-
-use komainu_config::NodeConfig;
-use komainu_config::node::DEFAULT_NODE_FILE_PATH;
 use komainu_proto::admin::HistoryRequest;
-use komainu_state::encryption::ClusterKey;
 use komainu_state::{Command, MAX_HISTORY_REVISIONS};
 
 use super::CliError;
 use super::connect::Client;
-use super::{conflict, document};
+use super::document;
 
 /// Returns a sentence that says what prevents a downgrade, or `None` if nothing does.
 ///
@@ -25,20 +20,7 @@ pub async fn downgrade_blocker(client: &Client) -> Result<Option<String>, CliErr
             return Ok(Some(describe_blocker(&place, entry.revision, newer)));
         }
     }
-    // Only root can read the key file, and only that of this machine.
-    let config = NodeConfig::load(Path::new(DEFAULT_NODE_FILE_PATH)).ok();
-    let secret = config.and_then(|config| ClusterKey::load(&config.cluster?.secret_file?).ok());
-    if secret.is_some_and(|secret| secret.keyring().all_secrets().count() > 1) {
-        return Ok(Some("the previous release cannot read a secret_file after a rotation".to_owned()));
-    }
-    // A node of the previous release does not know the call, and keeps no conflicts.
-    let conflicts = conflict::fetch_conflicts(client).await.unwrap_or_default();
-    Ok(conflicts.first().map(|conflict| {
-        format!(
-            "the previous release cannot read conflict {0}: delete it with `komainu conflict {0} --discard`",
-            conflict.id
-        )
-    }))
+    Ok(None)
 }
 
 /// Says how long the setting at `place` prevents a downgrade. The setting is in `revision`, after

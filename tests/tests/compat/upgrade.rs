@@ -107,6 +107,14 @@ fn upgrades_and_failovers_work_with_every_older_release() {
     }
 }
 
+#[test]
+#[ignore = "needs release 0.7.0: make upgrade-test"]
+fn secret_rotation_is_rejected_while_a_node_runs_a_release_without_it() {
+    let (bed, _pool, _) = start_cluster_under_load(&release_binary("8"), |node| node == "lb2");
+    let refused = bed.cluster.run_cli_on_node("lb1", &["secret", "rotate", "--skip-unreachable"]).unwrap();
+    assert!(refused.stderr.contains("upgrade the node"), "{refused:?}");
+}
+
 fn upgrade_and_downgrade(old: PathBuf) {
     println!("== {}", old.display());
     let (mut bed, pool, owner) = start_cluster_under_load(&old, |_| true);

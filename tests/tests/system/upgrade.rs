@@ -28,7 +28,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
 
     // `upgrade --check` warns about a downgrade only if the configuration uses a setting that the
     // previous release cannot read. That release can read certificate revocations and every setting,
-    // of which `track_primary` is one of the newest.
+    // of which `fail_open` is one of the newest.
     assert!(!plan.contains("downgrade is not possible"), "{plan}");
     let check_plan = |bed: &TestBed| {
         wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -40,12 +40,12 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     bed.cluster.cli_expect_success("lb1", &["certificate", "revoke", "--serial", "0a"]).unwrap();
     let lab = &bed.cluster.lab;
     let mut service = standard::standard_service(lab, "extra", vip(0), 8081, "tcp", "nat", BACKEND_HTTP_PORT);
-    service.extra_toml = "expected_backends = 1".to_owned();
+    service.extra_toml = "expected_backends = 1\nfail_open = true".to_owned();
     let document =
         web_config_with_lenient_checks(lab).with_service(with_tolerant_health_checks(service)).to_toml();
     let group = "[[group]]\ntrack = [{ type = \"icmp\" }]\ntrack_primary = true\n";
-    // The setting is first in the active configuration, and then only in the history.
-    for text in [document.replacen("[[group]]\n", group, 1), document] {
+    // The settings are first in the active configuration, and then only in the history.
+    for text in [document.replacen("[[group]]\n", group, 1), document.replace("fail_open = true", "")] {
         bed.cluster.try_apply_config("lb1", &text).unwrap().require_success("apply").unwrap();
         let plan = check_plan(&bed);
         assert!(!plan.contains("downgrade is not possible"), "{plan}");

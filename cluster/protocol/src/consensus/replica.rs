@@ -80,7 +80,7 @@ pub(super) struct Replica {
     pub(super) state_copies: LocalStateCopies,
     /// The configuration revision in the newest snapshot.
     snapshot_revision: u64,
-    /// Whether the log has a command that concerns a merge. The previous release cannot read it.
+    /// Whether the log has a command that concerns a merge. Release 0.7.0 cannot read it.
     pub(super) log_has_merge: bool,
     /// The highest replication format among the applied snapshot and commands. Every member can read it.
     pub(super) highest_applied_format: u8,

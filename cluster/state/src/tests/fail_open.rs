@@ -2,7 +2,6 @@
 
 use super::backup_and_slow_start::state_machine_with_service;
 use super::*;
-use crate::formats::NEWEST_REPLICATION_FORMAT;
 
 fn current_weights(m: &TestStateMachine) -> Vec<u32> {
     m.backend_weights().iter().map(|(_, weight, _)| *weight).collect()
@@ -65,12 +64,12 @@ fn fail_open_is_rejected_where_it_could_reach_the_wrong_server() {
 }
 
 #[test]
-fn turning_passive_checks_off_needs_the_newest_format() {
+fn turning_passive_checks_off_needs_format_9() {
     for passive_checks in [true, false] {
         let mut document = three_backend_document();
         document.services[0].passive_checks = passive_checks;
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         let format = Command::from_leader(0, change).encode()[0];
-        assert_eq!(format == NEWEST_REPLICATION_FORMAT, !passive_checks);
+        assert_eq!(format == 9, !passive_checks);
     }
 }

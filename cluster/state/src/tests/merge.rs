@@ -82,7 +82,7 @@ fn newer_state_is_adopted_whole_while_owners_and_health_stay() {
     );
     assert!(cluster.state.events.iter().any(|e| e.subject == "ann" && e.data.code() == "user_removed"));
     assert!(cluster.state.conflicts.is_empty() && !merge(&mut cluster, &node));
-    assert!(cluster.state.encode()[0] < formats::NEWEST_REPLICATION_FORMAT, "a downgrade stays possible");
+    assert!(cluster.state.encode()[0] < 9, "release 0.7.0 can read the state");
 }
 
 #[test]
