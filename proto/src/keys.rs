@@ -645,13 +645,13 @@ macro_rules! http_keys {
             /// Connection retries
             ///
             /// How often the proxy tries another backend when a connection attempt fails, or when a
-            /// safe request gets no response.
+            /// backend closes the connection without responding to a safe request.
             #[key(implied = DEFAULT_RETRIES.to_string())]
             retries in 0..=10: Option<u32>;
             /// Connect timeout
             ///
             /// How long the proxy waits for a backend to accept a connection before it tries again.
-            /// By default it waits 1 s, and longer if a retry is expensive or has no other backend.
+            /// With a shorter time than the default of 5 s, the proxy also gives up sooner.
             connect_ms in 50..=60_000: Option<u32>;
         }
     };

@@ -11,7 +11,6 @@ mod headers;
 mod identity;
 mod paths;
 mod request;
-mod retries;
 mod tcp;
 pub mod tls;
 
@@ -50,7 +49,8 @@ const HARD_STOP_AFTER: &str = "1h";
 /// [`HARD_STOP_AFTER`], because TCP clients hold connections for days. The value is close to the
 /// maximum that HAProxy accepts.
 const TCP_MODE_HARD_STOP_AFTER: &str = "24d";
-/// Time limit in ms for one connection attempt to a backend, if no other backend could be tried.
+/// The default time limit in ms for one connection attempt to a backend. HAProxy has one limit for all
+/// attempts, so a shorter one would also make the proxy give up sooner. It covers two lost SYNs.
 pub(super) const CONNECT_TIMEOUT_MS: u32 = 5000;
 
 /// Maximum length in bytes of the host, the path and the user agent in the access log. HAProxy
@@ -134,8 +134,10 @@ pub fn render(
         let _ = writeln!(out, "  stats socket {control} level admin\n  stats timeout {hard_stop_after}");
     }
     // A client has 10 s to send the request headers. The tunnel timeout applies to WebSockets. A
-    // failed connection attempt is retried on another server. A request without a response is
-    // retried only if its method is safe (RFC 9110 §9.2.1; see `render_backend`). After a reload,
+    // failed connection attempt is retried on another server. A request whose connection the server
+    // closes without a response is retried only if its method is safe (RFC 9110 §9.2.1; see
+    // `render_backend`). `retry-on` must not include `response-timeout`: the server still works on
+    // such a request, and HAProxy would also send first requests over idle connections. After a reload,
     // the old HAProxy process answers one more request on an idle connection before closing it,
     // because not every client retries. HAProxy 3.3 turns on `abortonclose`, which fails clients that
     // close their sending side after the request.
@@ -177,7 +179,7 @@ pub fn render(
         render_backend(
             &mut out,
             model,
-            (i, pool),
+            pool,
             locations.pool_paths.get(i).unwrap_or(&BackendSectionFilePaths::default()),
             servers,
         );
@@ -298,16 +300,20 @@ fn render_backend_section_start(out: &mut String, pool: &Pool) {
     };
     let queue_ms = pool.proxy_settings.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
     let _ = writeln!(out, "  balance {balance}\n  timeout queue {queue_ms}ms");
-    let _ = writeln!(out, "  timeout connect {}ms", retries::connect_timeout_ms(pool));
+    let _ = writeln!(out, "  timeout connect {}ms", connect_timeout_ms(pool));
     if let Some(retries) = pool.proxy_settings.retries {
         let _ = writeln!(out, "  retries {retries}");
     }
 }
 
+fn connect_timeout_ms(pool: &Pool) -> u32 {
+    pool.proxy_settings.connect_ms.unwrap_or(CONNECT_TIMEOUT_MS)
+}
+
 fn render_backend(
     out: &mut String,
     model: &HaproxyConfigModel,
-    (index, pool): (usize, &Pool),
+    pool: &Pool,
     locations: &BackendSectionFilePaths,
     servers: &HaproxyServers,
 ) {
@@ -325,7 +331,6 @@ fn render_backend(
     *out += ".if version_atleast(3.1)\n  option accept-unsafe-violations-in-http-response\n\
              .else\n  option accept-invalid-http-response\n.endif\n  option http-no-delay\n  \
              http-request disable-l7-retry if !{ method GET HEAD OPTIONS }\n";
-    retries::render_timeout_retry_rules(out, index, pool);
     if let Some(file) = &locations.sorry_page {
         let _ = writeln!(out, "  errorfile 503 {file}");
     }
@@ -476,7 +481,6 @@ mod tests {
                 Listener { terminates_tls: true, routes, ..Listener::default() },
             )]),
             pools: vec![Pool {
-                has_several_backends: true,
                 name: text.to_owned(),
                 scheduler: Scheduler::RoundRobin,
                 tcp_idle_ms: None,

@@ -123,8 +123,6 @@ pub struct Pool {
     /// The proxy settings of the service. `hosts` and `match_headers` are empty here, because the
     /// listeners hold them. `paths` is empty too, unless the service has a `backend_path`.
     pub proxy_settings: Http,
-    /// Whether the service has, or may get from DNS, more than one backend.
-    pub has_several_backends: bool,
     /// The client ACL and rate limit.
     pub client_policy: ClientPolicy,
     /// Whether the host of a request must equal the server name of the TLS handshake.
@@ -175,17 +173,6 @@ pub struct ClientPolicy {
 }
 
 impl HaproxyConfigModel {
-    /// Returns whether a process with this configuration can serve `wanted` without a reload. A service
-    /// that goes down to one backend keeps its shorter timeouts until the next reload.
-    pub fn covers(&self, wanted: &HaproxyConfigModel) -> bool {
-        let covers = |(own, wanted): (&Pool, &Pool)| {
-            own == wanted || *own == Pool { has_several_backends: true, ..wanted.clone() }
-        };
-        self.listeners == wanted.listeners
-            && self.pools.len() == wanted.pools.len()
-            && self.pools.iter().zip(&wanted.pools).all(covers)
-    }
-
     /// Builds the HAProxy model from a configuration document. The document need not have been
     /// applied.
     pub fn from_document(document: &Document) -> HaproxyConfigModel {
@@ -267,7 +254,6 @@ impl HaproxyConfigModel {
                 tcp_idle_ms: is_tcp.then_some(service.tcp_idle_ms),
                 persistence: SourcePersistence::from_service(service),
                 proxy_settings: Http { hosts: Vec::new(), paths, match_headers: Vec::new(), cookie, ..http },
-                has_several_backends: backends.len() > 1 || service.backend_dns.is_some(),
                 client_policy: clients,
                 requires_matching_sni: false,
                 shares_hostname_with_protected_service: false,

@@ -391,13 +391,10 @@ impl SupervisorThread {
         let mut wanted_servers = servers::servers_from_state(state);
         servers::disable_failing_servers(&mut wanted_servers, &local_verdicts.failing_backends);
         servers::apply_admissions(&mut wanted_servers, &local_verdicts.admissions);
-        let model = HaproxyConfigModel::from_state(state);
-        let previous = self.desired_state.as_ref().map(|desired| &desired.config_model);
-        let config_model = previous.filter(|previous| previous.covers(&model)).cloned();
         let new = DesiredState {
             services: proxied().cloned().collect(),
             certificates: state.certificates.clone(),
-            config_model: config_model.unwrap_or_else(|| Arc::new(model)),
+            config_model: Arc::new(HaproxyConfigModel::from_state(state)),
             local_verdicts,
             servers: Arc::new(wanted_servers),
         };

@@ -10,7 +10,7 @@ use komainu_proto::http::{DEFAULT_QUEUE_TIMEOUT_MS, DEFAULT_RETRIES};
 
 use super::tls::ignored_verify_errors;
 use super::{
-    CONNECT_TIMEOUT_MS, HaproxyConfigPaths, RATE_LIMIT_STICK_TABLE, denied_client_condition,
+    CONNECT_TIMEOUT_MS, HaproxyConfigPaths, RATE_LIMIT_STICK_TABLE, connect_timeout_ms, denied_client_condition,
     render_backend_section_start,
 };
 use crate::proxy::model::{HaproxyConfigModel, Pool, RouteTarget};
@@ -84,7 +84,7 @@ fn connection_setup_timeout_ms(pool: &Pool) -> u32 {
     let attempts = pool.proxy_settings.retries.unwrap_or(DEFAULT_RETRIES) + 1;
     HANDSHAKE_TIMEOUT_MS
         + pool.proxy_settings.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS)
-        + attempts * (super::retries::connect_timeout_ms(pool) + RETRY_PAUSE_MS)
+        + attempts * (connect_timeout_ms(pool) + RETRY_PAUSE_MS)
 }
 
 /// Writes the frontend rules for `allow`, `deny` and `client_rate`.
