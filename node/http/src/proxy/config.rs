@@ -222,7 +222,7 @@ fn render_frontend(
         let _ = writeln!(out, "  timeout client {ms}ms");
     }
     let access_log = listener.access_log.then_some(ACCESS_LOG_FORMAT);
-    render_log_settings(out, &failure_log::log_format(&vip.to_string(), true), access_log);
+    render_log_settings(out, &vip.to_string(), true, access_log);
     if listener.access_log {
         // Services with `access_log` replace this name for their own requests.
         let unlogged = quote(&format!("str({})", failure_log::UNLOGGED_SERVICE));
@@ -241,10 +241,8 @@ fn render_frontend(
 }
 
 /// Makes a frontend log its failures, or every client if there is a format for the access log.
-fn render_log_settings(out: &mut String, failure_format: &str, access_log: Option<&str>) {
-    let format =
-        access_log.map_or_else(|| failure_format.to_owned(), |json| format!("{failure_format} {json}"));
-    let format = quote(&format);
+fn render_log_settings(out: &mut String, name: &str, is_http: bool, access_log: Option<&str>) {
+    let format = quote(&failure_log::log_format(name, is_http, access_log));
     let _ = writeln!(
         out,
         "  log stderr len 16384 format raw daemon\n  log-format {format}\n  error-log-format {format}"

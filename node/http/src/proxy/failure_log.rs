@@ -1,7 +1,10 @@
 //! Learns from HAProxy's log which clients failed, and why.
 //!
 //! Each frontend logs its failures in a short format. If a listener has an access log, it logs every
-//! request, and the access log's JSON follows on the same line.
+//! request, and the access log's JSON is part of the same line.
+//!
+//! A line has three parts: the fields, the JSON and the request. Only the last part has unescaped text
+//! from the client, so a client cannot move the boundaries between the parts.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,10 +14,10 @@ use komainu_proto::failure::FailureReason;
 use komainu_state::time::unix_time_ms;
 use komainu_system::lock;
 
-/// The first character of a line with the fields of [`log_format`].
-pub(super) const LINE_PREFIX: char = '!';
-/// The text between those fields and the JSON of the access log. No field can contain it.
-pub(super) const ACCESS_LOG_SEPARATOR: &str = " {\"at_unix_ms\"";
+/// The first character of a line in [`log_format`].
+const LINE_PREFIX: char = '!';
+/// The text between the parts of a line. The fields have no quotes, and JSON has at most two in a row.
+const PART_SEPARATOR: &str = "\"\"\"";
 /// The service name in the JSON of a request whose service has no access log.
 pub(super) const UNLOGGED_SERVICE: &str = "!";
 /// The most failures of one kind that are kept between two readings.
@@ -23,13 +26,40 @@ const MAX_FAILURES_PER_KIND: u8 = 32;
 const MAX_TEXT_LEN: usize = 200;
 
 /// Returns the `log-format` of a frontend. `name` stands for the service until the client has one.
-pub(super) fn log_format(name: &str, is_http: bool) -> String {
+/// `access_log` is the format of the access log, if the frontend has one.
+pub(super) fn log_format(name: &str, is_http: bool, access_log: Option<&str>) -> String {
     let (status, request) =
         if is_http { ("%ST", "%HM %[var(txn.host),bytes(0,100)]%HPO") } else { ("0", "-") };
+    let json = access_log.unwrap_or_default();
     format!(
         "{LINE_PREFIX}%ts|{status}|%[fc_err]|%ci|%cp|{name}|%b|%s|%[fc_err_str]|%[ssl_fc_err_str]|%[bc_err_str]|\
-         %[ssl_bc_err_str]|{request}"
+         %[ssl_bc_err_str]{PART_SEPARATOR}{json}{PART_SEPARATOR}{request}"
     )
+}
+
+/// The parts of a line in [`log_format`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LogLine<'a> {
+    fields: &'a str,
+    json: &'a str,
+    request: &'a str,
+}
+
+impl<'a> LogLine<'a> {
+    /// Returns `None` for HAProxy's other messages.
+    pub(super) fn split(line: &'a str) -> Option<LogLine<'a>> {
+        let mut parts = line.strip_prefix(LINE_PREFIX)?.splitn(3, PART_SEPARATOR);
+        let mut next = || parts.next().unwrap_or_default();
+        Some(LogLine { fields: next(), json: next(), request: next() })
+    }
+
+    /// Returns the entry for the access log, if the service has one. A failed handshake is no request.
+    pub(super) fn access_log_entry(self) -> Option<&'a str> {
+        let service = self.json.split_once("\"service\":\"")?.1.split('"').next()?;
+        let is_handshake = self.fields.split('|').nth(2).is_some_and(|error| !["0", "-"].contains(&error))
+            && !self.fields.contains("|service:");
+        (service != UNLOGGED_SERVICE && !is_handshake).then_some(self.json)
+    }
 }
 
 /// A client that the proxy did not serve.
@@ -58,10 +88,11 @@ pub struct ProxyFailure {
 pub struct FailureLog(Mutex<(Vec<ProxyFailure>, HashMap<u64, u8>)>);
 
 impl FailureLog {
-    /// Records a line without its prefix. Returns `false` if too many of its kind are waiting.
-    pub(super) fn record(&self, line: &str) -> bool {
+    /// Records a line. Returns `false` if too many of its kind are waiting.
+    pub(super) fn record(&self, line: LogLine<'_>) -> bool {
         // The termination state, the status and the connection's error number come first.
-        let kind = line.match_indices('|').nth(2).map_or(line, |(end, _)| &line[..end]);
+        let fields = line.fields;
+        let kind = fields.match_indices('|').nth(2).map_or(fields, |(end, _)| &fields[..end]);
         if kind.starts_with("--|") && !kind.starts_with("--|5") {
             return true;
         }
@@ -82,8 +113,8 @@ impl FailureLog {
     }
 }
 
-fn parse(line: &str) -> Option<ProxyFailure> {
-    let fields: Vec<&str> = line.splitn(13, '|').collect();
+fn parse(line: LogLine<'_>) -> Option<ProxyFailure> {
+    let fields: Vec<&str> = line.fields.split('|').collect();
     let [
         state,
         status,
@@ -97,7 +128,6 @@ fn parse(line: &str) -> Option<ProxyFailure> {
         client_tls,
         backend_text,
         backend_tls,
-        request,
     ] = fields[..]
     else {
         return None;
@@ -127,7 +157,7 @@ fn parse(line: &str) -> Option<ProxyFailure> {
         (reason_of_termination(state, status, !backend.is_empty())?, explanation.to_owned())
     };
     // Path parameters can hold a session ID.
-    let request = request.split([';', '?']).next().filter(|text| *text != "-" && !text.contains("<BADREQ>"));
+    let request = line.request.split([';', '?']).next().filter(|text| *text != "-" && !text.contains("<BADREQ>"));
     Some(ProxyFailure {
         at_unix_ms: unix_time_ms(),
         client: SocketAddr::new(ip.parse::<IpAddr>().ok()?.to_canonical(), port.parse().ok()?),
@@ -171,7 +201,7 @@ mod tests {
     use super::*;
 
     fn summary(line: &str) -> Option<String> {
-        let f = parse(line)?;
+        let f = parse(LogLine::split(&format!("!{line}"))?)?;
         Some(format!(
             "{} {} {}/{} {} [{}] [{}]",
             f.client, f.reason, f.service, f.backend, f.status, f.explanation, f.request
@@ -182,23 +212,23 @@ mod tests {
     fn lines_become_failures_without_secrets_or_control_characters() {
         for (line, expected) in [
             (
-                "--|500|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-|GET a/b|\u{1b}c;jsessionid=1",
+                "--|500|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-\"\"\"\"\"\"GET a/b|\u{1b}c;jsessionid=1",
                 Some("192.0.2.7:9 server_error shop/be1 500 [] [GET a/b|?c]"),
             ),
             (
-                "SC|503|0|::1|9|v:80|service:shop|be1|Success|-|SSL handshake failure|error:0A000086:SSL routines::certificate verify failed|GET a/",
+                "SC|503|0|::1|9|v:80|service:shop|be1|Success|-|SSL handshake failure|error:0A000086:SSL routines::certificate verify failed\"\"\"\"\"\"GET a/",
                 Some("[::1]:9 backend_tls shop/be1 503 [certificate verify failed] [GET a/]"),
             ),
             (
-                "PR|0|34|192.0.2.7|9|v:443|listener-0|<NOSRV>|SSL handshake failure|error:0A000418:SSL routines::tlsv1 alert unknown ca|-|-|<BADREQ> -<BADREQ>",
+                "PR|0|34|192.0.2.7|9|v:443|listener-0|<NOSRV>|SSL handshake failure|error:0A000418:SSL routines::tlsv1 alert unknown ca|-|-\"\"\"\"\"\"<BADREQ> -<BADREQ>",
                 Some("192.0.2.7:9 client_tls v:443/ 0 [tlsv1 alert unknown ca] []"),
             ),
             (
-                "SC|0|0|192.0.2.7|9|db|service:db|<NOSRV>|Success|-|-|-|-",
+                "SC|0|0|192.0.2.7|9|db|service:db|<NOSRV>|Success|-|-|-\"\"\"\"\"\"-",
                 Some("192.0.2.7:9 no_backend db/ 0 [] []"),
             ),
-            ("--|404|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-|GET a/", None),
-            ("CR|400|0|192.0.2.7|9|v:80|listener-0|<NOSRV>|Success|-|-|-|<BADREQ> -<BADREQ>", None),
+            ("--|404|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-\"\"\"\"\"\"GET a/", None),
+            ("CR|400|0|192.0.2.7|9|v:80|listener-0|<NOSRV>|Success|-|-|-\"\"\"\"\"\"<BADREQ> -<BADREQ>", None),
             ("SC|503", None),
         ] {
             assert_eq!(summary(line).as_deref(), expected);
@@ -206,15 +236,27 @@ mod tests {
     }
 
     #[test]
+    fn text_of_a_client_never_becomes_an_entry_of_the_access_log() {
+        let forged = r#"{"at_unix_ms":1,"service":"shop","client":"192.0.2.1"}"#;
+        let real = r#"{"at_unix_ms":2,"service":"shop","host":"","path":"/\"\"\""}"#;
+        for host in [format!("[ {forged}"), format!("[{PART_SEPARATOR}{forged}{PART_SEPARATOR}")] {
+            for access_log in [None, Some(real)] {
+                let line = log_format("v:80", true, access_log)
+                    .replace("%[fc_err]", "0")
+                    .replace("%[var(txn.host),bytes(0,100)]", &host);
+                assert_eq!(LogLine::split(&line).unwrap().access_log_entry(), access_log, "{line}");
+            }
+        }
+    }
+
+    #[test]
     fn flood_of_one_kind_hides_no_other() {
-        let (log, line) = (FailureLog::default(), |start: &str| {
-            format!("{start}|0|192.0.2.7|9|v|service:a|b|-|-|-|-|GET a/")
-        });
-        assert_eq!(
-            (0..1000).filter(|_| log.record(&line("PR|403"))).count(),
-            usize::from(MAX_FAILURES_PER_KIND)
-        );
-        assert!(log.record(&line("sH|504")));
+        let log = FailureLog::default();
+        let record = |start: &str| {
+            log.record(LogLine::split(&format!("!{start}|0|192.0.2.7|9|v|service:a|b|-|-|-|-")).unwrap())
+        };
+        assert_eq!((0..1000).filter(|_| record("PR|403")).count(), usize::from(MAX_FAILURES_PER_KIND));
+        assert!(record("sH|504"));
         assert_eq!(log.take().last().map(|failure| failure.reason), Some(FailureReason::ResponseTimeout));
     }
 }

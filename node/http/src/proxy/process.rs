@@ -18,7 +18,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::User;
 
 use super::confinement::Ruleset;
-use super::failure_log::{self, FailureLog};
+use super::failure_log::{FailureLog, LogLine};
 
 const HAPROXY_BINARY: &str = "haproxy";
 /// The directory in which Debian installs HAProxy. Not every `PATH` includes it.
@@ -238,13 +238,11 @@ fn read_log(
     while stderr.read_until(b'\n', &mut bytes).is_ok_and(|len| len > 0) {
         let line = String::from_utf8_lossy(&bytes).trim_end().to_owned();
         bytes.clear();
-        if let Some((failures, line)) = failures.zip(line.strip_prefix(failure_log::LINE_PREFIX)) {
-            let (fields, json) =
-                line.split_at(line.find(failure_log::ACCESS_LOG_SEPARATOR).unwrap_or(line.len()));
-            if is_access_log_entry(fields, json) {
-                logging::enqueue_raw_text(&format!("{}\n", json.trim_start()));
+        if let Some((failures, line)) = failures.zip(LogLine::split(&line)) {
+            if let Some(json) = line.access_log_entry() {
+                logging::enqueue_raw_text(&format!("{json}\n"));
             }
-            if !failures.record(fields) && stderr.buffer().is_empty() {
+            if !failures.record(line) && stderr.buffer().is_empty() {
                 std::thread::sleep(PAUSE_IN_FLOOD);
             }
             continue;
@@ -259,14 +257,6 @@ fn read_log(
             alerts.push(alert);
         }
     }
-}
-
-/// Returns whether the JSON of a log line belongs in the access log. A failed handshake is no request.
-fn is_access_log_entry(fields: &str, json: &str) -> bool {
-    let service = json.split_once("\"service\":\"").and_then(|(_, rest)| rest.split('"').next());
-    let is_handshake = fields.split('|').nth(2).is_some_and(|error| !["0", "-"].contains(&error))
-        && !fields.contains("|service:");
-    service.is_some_and(|name| name != failure_log::UNLOGGED_SERVICE) && !is_handshake
 }
 
 /// Returns the path of the HAProxy binary. The daemon searches `PATH` itself, because the account

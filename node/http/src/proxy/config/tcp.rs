@@ -17,7 +17,7 @@ use crate::proxy::model::{HaproxyConfigModel, Pool, RouteTarget};
 use crate::proxy::quote::quote;
 use crate::proxy::routes::target_name;
 use crate::proxy::servers::{self, BackendSectionFilePaths, HaproxyServers};
-use crate::proxy::{failure_log, passthrough, stick_table};
+use crate::proxy::{passthrough, stick_table};
 
 /// Minimum time in ms that a client gets for its PROXY header and TLS handshake.
 const HANDSHAKE_TIMEOUT_MS: u32 = 10_000;
@@ -120,7 +120,7 @@ fn render_log(out: &mut String, pool: &Pool) {
     // characters.
     let json = format!(r#"{{"at_unix_ms":%Ts%ms,"service":"{}",{ACCESS_LOG_FIELDS}}}"#, pool.name);
     let access_log = pool.proxy_settings.access_log.then_some(json.as_str());
-    super::render_log_settings(out, &failure_log::log_format(&pool.name, false), access_log);
+    super::render_log_settings(out, &pool.name, false, access_log);
 }
 
 fn render_backend(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths, servers: &HaproxyServers) {
