@@ -35,6 +35,8 @@ pub enum Resource {
     ProxyPersistenceEntries(String),
     /// The proxy's connections.
     ProxyConnections,
+    /// The old proxy processes that keep their connections after reloads.
+    OldProxyProcesses,
     /// The proxy's source ports for the backend with this address and port.
     ProxyPorts(String),
     /// The queue of connection updates for the named balancer.
@@ -50,6 +52,7 @@ impl Resource {
             Resource::PersistenceEntries => "persistence_entries",
             Resource::ProxyPersistenceEntries(_) => "proxy_persistence_entries",
             Resource::ProxyConnections => "proxy_connections",
+            Resource::OldProxyProcesses => "old_proxy_processes",
             Resource::ProxyPorts(_) => "proxy_ports",
             Resource::FlowSyncQueue(_) => "flow_sync_queue",
         }
@@ -85,6 +88,7 @@ impl Usage {
                 Warning::ProxyPersistenceTableFilling { service, used, limit }
             }
             Resource::ProxyConnections => Warning::ProxyConnectionsHigh { used, limit },
+            Resource::OldProxyProcesses => Warning::OldProxyProcessesHigh { used, limit },
             Resource::ProxyPorts(backend) => Warning::ProxyPortsLow { backend, used, limit },
             Resource::FlowSyncQueue(node) => Warning::FlowSyncLagging { node, used, limit },
         }

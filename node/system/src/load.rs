@@ -26,6 +26,16 @@ pub fn read_machine_info() -> NodeMachine {
     }
 }
 
+/// Returns the size of the machine's memory, or 0 if it cannot be read.
+pub fn total_memory_bytes() -> u64 {
+    parse_meminfo_bytes(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), "MemTotal:")
+}
+
+/// Returns the resident memory of a process without its mapped files, or 0 if it cannot be read.
+pub fn private_memory_bytes(pid: u32) -> u64 {
+    parse_meminfo_bytes(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default(), "RssAnon:")
+}
+
 /// Parses a line such as `MemTotal:  2033252 kB` and returns the value in bytes.
 fn parse_meminfo_bytes(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));

@@ -206,6 +206,12 @@ catalogue! {
                 address"),
             "make this change when traffic is low";
 
+        /// The change reloads a proxy that is close to its limit of old processes.
+        ReloadMayCloseConnections "reload_may_close_connections" Warning [] { nodes: String }
+            => format!("the change reloads the proxy, which can close open connections because too many old \
+                 proxy processes are still running on {nodes}"),
+            "let clients with long connections reconnect first; `komainu status` shows the limit";
+
         /// More than 20 changes close open connections.
         MoreConnectionsClosed "more_connections_closed" Warning [] { count: u64 }
             => format!("{count} more changes close open connections"),

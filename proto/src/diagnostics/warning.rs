@@ -882,6 +882,12 @@ catalogue! {
             "Spread the services over groups with different owners, or move long connections to a layer 4 \
              mode. The daemon needs LimitNOFILE=65536 for the full limit.";
 
+        /// The proxy has 80 % of the old processes that it can keep after reloads.
+        OldProxyProcessesHigh "old_proxy_processes_high" Warning [] { used: u64, limit: u64 }
+            => format!("{used} of at most {limit} old proxy processes still have connections. Beyond the \
+                 limit, each reload closes the connections of one old process."),
+            "Combine changes to proxied services, and let clients with long connections reconnect.";
+
         /// The proxy has used 80 % of its source ports for one backend.
         ProxyPortsLow "proxy_ports_low" Warning [] { backend: String, used: u64, limit: u64 }
             => format!("The proxy uses {used} of {limit} source ports for backend {backend}. When none is left, \

@@ -14,8 +14,9 @@ pub(super) fn add_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         "komainu_capacity_used",
         &["resource"],
         "Usage of `flows`, `snat_ports`, `persistence_entries`, `proxy_persistence_entries`, \
-         `proxy_connections`, `proxy_ports` or `flow_sync_queue`. The value is that of the fullest backend, \
-         service or standby. `proxy_ports` is absent while the proxy has few connections.",
+         `proxy_connections`, `old_proxy_processes`, `proxy_ports` or `flow_sync_queue`. The value is that of \
+         the fullest backend, service or standby. \
+         `proxy_ports` is absent while the proxy has few connections.",
     );
     add_family(used, samples(|usage| usage.used), into);
     let limit = MetricDefinition::gauge(

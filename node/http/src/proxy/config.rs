@@ -43,12 +43,9 @@ const H2_WINDOW_BYTES: u32 = 1 << 20;
 /// Maximum number of headers in a request or response. Some applications exceed HAProxy's default
 /// of 101.
 const MAX_HEADERS: u32 = 256;
-/// How long an old HAProxy process may keep its remaining connections after a reload.
-const HARD_STOP_AFTER: &str = "1h";
-/// HAProxy's `hard-stop-after` time if any service is in mode `tcp`. It replaces
-/// [`HARD_STOP_AFTER`], because TCP clients hold connections for days. The value is close to the
-/// maximum that HAProxy accepts.
-const TCP_MODE_HARD_STOP_AFTER: &str = "24d";
+/// The idle timeout of the runtime API, which is close to the longest that HAProxy accepts. After a
+/// reload, the daemon keeps one connection to the old process until that process exits.
+const RUNTIME_API_TIMEOUT: &str = "24d";
 /// The default time limit in ms for one connection attempt to a backend. HAProxy has one limit for all
 /// attempts, so a shorter one would also make the proxy give up sooner. It covers two lost SYNs.
 pub(super) const CONNECT_TIMEOUT_MS: u32 = 5000;
@@ -105,10 +102,8 @@ pub fn render(
     locations: &HaproxyConfigPaths,
     servers: &HaproxyServers,
 ) -> String {
-    let hard_stop_after =
-        if model.pools.iter().any(Pool::is_tcp) { TCP_MODE_HARD_STOP_AFTER } else { HARD_STOP_AFTER };
     let mut out = format!(
-        "global\n  fd-hard-limit {MAX_FILE_DESCRIPTORS}\n  no strict-limits\n  hard-stop-after {hard_stop_after}\n  \
+        "global\n  fd-hard-limit {MAX_FILE_DESCRIPTORS}\n  no strict-limits\n  \
          tune.bufsize 32768\n  tune.maxrewrite 8192\n  tune.http.maxhdr {MAX_HEADERS}\n  tune.h2.initial-window-size {H2_WINDOW_BYTES}\n  \
          ssl-default-bind-options ssl-min-ver TLSv1.2 no-tls-tickets prefer-client-ciphers\n  \
          ssl-default-bind-ciphers {CIPHERS}\n  tune.ssl.default-dh-param 2048\n  ssl-default-server-options ssl-min-ver TLSv1.2\n"
@@ -129,9 +124,7 @@ pub fn render(
     }
     headers::render_header_case_adjustments(&mut out, model);
     if let Some(control) = &locations.runtime_api_socket {
-        // Set a long `stats timeout`. After a reload, the daemon keeps one runtime API connection
-        // to the old HAProxy process until that process exits.
-        let _ = writeln!(out, "  stats socket {control} level admin\n  stats timeout {hard_stop_after}");
+        let _ = writeln!(out, "  stats socket {control} level admin\n  stats timeout {RUNTIME_API_TIMEOUT}");
     }
     // A client has 10 s to send the request headers. The tunnel timeout applies to WebSockets. A
     // failed connection attempt is retried on another server. A request whose connection the server

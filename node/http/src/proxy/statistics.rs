@@ -5,6 +5,7 @@
 //! runtime API session, and gets the commands to close connections when it responds again.
 
 mod frontends;
+mod process_limit;
 mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,6 +154,8 @@ impl HaproxyProcessRegistry {
 struct ReplacedProcess {
     pid: u32,
     runtime_api_session: RuntimeApiSession,
+    /// The client connections at the last poll, or `None` before the first one.
+    connections: Option<u32>,
     /// The statistics from the last poll.
     last_statistics: Vec<(ServiceAndBackendName, BackendStatistics)>,
     /// The pending filters, which select the client sessions to close in this old HAProxy process.
@@ -167,9 +170,10 @@ impl ReplacedProcess {
     fn poll(&mut self) -> io::Result<bool> {
         self.close_sessions_marked_for_closing()?;
         let jobs = |line: &str| line.strip_prefix("Jobs: ")?.trim().parse::<u32>().ok();
-        // The process has clients only if it has more than one job, because HAProxy counts this
-        // runtime API session as a job.
-        let is_busy = self.runtime_api_session.query("show info")?.lines().find_map(jobs) > Some(1);
+        let jobs = self.runtime_api_session.query("show info")?.lines().find_map(jobs);
+        // HAProxy counts this runtime API session as a job too.
+        self.connections = jobs.map(|jobs| jobs.saturating_sub(1));
+        let is_busy = self.connections > Some(0);
         if !is_busy {
             self.last_statistics = query_statistics(&mut self.runtime_api_session)?;
         }
@@ -196,6 +200,7 @@ impl ProxyStatistics {
             Ok(ReplacedProcess {
                 pid,
                 runtime_api_session: session,
+                connections: None,
                 last_statistics: last,
                 sessions_to_close: Vec::new(),
             })
@@ -600,6 +605,7 @@ mod tests {
             lock(&counted.replaced_processes).push(ReplacedProcess {
                 pid: 7,
                 runtime_api_session: RuntimeApiSession::new(stream),
+                connections: None,
                 last_statistics: last,
                 sessions_to_close: Vec::new(),
             });

@@ -55,9 +55,6 @@ const IDLE_LOOP_INTERVAL: Duration = Duration::from_millis(500);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks whether an old HAProxy process still has connections.
 const OLD_PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of old HAProxy processes that may keep their connections after reloads. If there
-/// are more, the oldest process is killed.
-const MAX_REPLACED_PROCESSES: usize = 16;
 /// How long `status` warns about a single crash of HAProxy. A monitoring system that polls every
 /// five minutes still sees the warning.
 const SINGLE_CRASH_WARNING_PERIOD: Duration = Duration::from_secs(300);
@@ -518,11 +515,22 @@ impl SupervisorThread {
         }
         let _ = std::fs::remove_file(&old.runtime_api_socket);
         self.replaced_processes.push(old.process);
-        if self.replaced_processes.len() > MAX_REPLACED_PROCESSES {
-            let mut oldest = self.replaced_processes.remove(0);
-            oldest.kill();
-            let _ = oldest.child.wait();
-            self.statistics.remove_exited_process(oldest.child.id());
+        self.kill_surplus_process();
+    }
+
+    /// Kills the old process with the fewest connections if there are too many old processes.
+    fn kill_surplus_process(&mut self) {
+        let Some((pid, connections)) = self.statistics.surplus_old_process() else { return };
+        for mut process in self.replaced_processes.extract_if(.., |process| process.child.id() == pid) {
+            tracing::warn!(
+                pid,
+                connections,
+                "killing an old proxy process and its connections, because too many old processes still \
+                 have connections: reload the proxy less often, or let clients reconnect"
+            );
+            process.kill();
+            let _ = process.child.wait();
+            self.statistics.remove_exited_process(pid);
         }
     }
 

@@ -40,6 +40,8 @@ fn measure(balancer: &Balancer) -> Vec<Usage> {
     }
     if let Some(proxy) = balancer.proxy_statistics.poll_usage() {
         add(Resource::ProxyConnections, proxy.connections_and_limit.0, proxy.connections_and_limit.1);
+        let (old_processes, limit) = balancer.proxy_statistics.old_processes_and_limit();
+        add(Resource::OldProxyProcesses, old_processes, limit);
         if let Some((service, entries)) = proxy.fullest_persistence_table {
             add(Resource::ProxyPersistenceEntries(service), entries, stick_table::MAX_CLIENTS as u64);
         }

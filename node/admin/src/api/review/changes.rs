@@ -17,7 +17,7 @@ use super::authorization::{AuthorizedChange, authorize};
 use super::check_trial::{predicts_outage, test_changed_health_checks};
 use super::dns_names::{self, Placeholders};
 use super::validation::{self, ClusterFacts, InvalidConfig};
-use super::{access_control_warnings, address_in_use, disruption, size_limits};
+use super::{access_control_warnings, address_in_use, disruption, proxy_reload, size_limits};
 use crate::api::context::Context;
 use crate::api::status::verdict::pending_verdict;
 use crate::api::status::{backend_machines, no_backend};
@@ -59,7 +59,10 @@ async fn review(
         let has_addresses = review.placeholders.is_empty();
         review.warnings = validate(context, state, document, is_viewer, has_addresses).await?;
     }
-    let side_effects = side_effect_warnings(state, change, document.as_ref());
+    let mut side_effects = side_effect_warnings(state, change, document.as_ref());
+    if let Some(document) = document.as_ref().filter(|_| adds_settings) {
+        side_effects.extend(proxy_reload::reload_warning(context, state, document).await);
+    }
     let trial = match document.as_ref().filter(|_| adds_settings && !is_viewer) {
         Some(document) => test_changed_health_checks(context, state, document).await,
         None => Vec::new(),

@@ -12,7 +12,7 @@
 //! | All steps in order | [`changes`] |
 //! | Authorise | `authorization`, `exposure`, `dns_names` |
 //! | Validate | `validation`, `size_limits`, `address_in_use`, `separate_subnets` |
-//! | Preview | `disruption`, `access_control_warnings` |
+//! | Preview | `disruption`, `proxy_reload`, `access_control_warnings` |
 //! | Try | `check_trial` |
 
 mod access_control_warnings;
@@ -23,6 +23,7 @@ pub(super) mod check_trial;
 mod disruption;
 mod dns_names;
 pub(super) mod exposure;
+mod proxy_reload;
 pub(super) mod separate_subnets;
 mod size_limits;
 pub(crate) mod tracked_ports;
