@@ -32,6 +32,7 @@ use komainu_system::data_path_state::DataPathState;
 
 use self::proxy_reachability::UnreachableProxies;
 use crate::flow_sync::FlowSync;
+use crate::moved_connections::MovedConnectionFile;
 use crate::planner::{self, ForwardingPlanWithOmittedServices};
 use crate::routing;
 
@@ -53,6 +54,7 @@ pub struct DataPathAdapter {
     data_path_state: Arc<DataPathState>,
     /// The connection synchronisation thread, if this node has one.
     flow_sync: OnceLock<FlowSync>,
+    moved_connections: OnceLock<Arc<MovedConnectionFile>>,
     /// The internal network between the data path and this node's HTTP proxy.
     proxy_network: OnceLock<Arc<LocalProxyRouteManager>>,
     /// Installs the routes that attract client traffic to this node.
@@ -71,6 +73,7 @@ impl DataPathAdapter {
         DataPathAdapter {
             data_path_state: Arc::new(DataPathState::new(lane)),
             flow_sync: OnceLock::new(),
+            moved_connections: OnceLock::new(),
             proxy_network: OnceLock::new(),
             vip_routes: OnceLock::new(),
             groups_changing_owner: ArcSwap::default(),
@@ -91,6 +94,12 @@ impl DataPathAdapter {
     /// Attaches the connection synchronisation thread. Only the first call has an effect.
     pub fn set_flow_sync(&self, flow_sync: FlowSync) {
         let _ = self.flow_sync.set(flow_sync);
+    }
+
+    /// Attaches the file whose connections the table installer restores before a lease can depend on
+    /// them. Only the first call has an effect.
+    pub fn set_moved_connections(&self, file: Arc<MovedConnectionFile>) {
+        let _ = self.moved_connections.set(file);
     }
 
     /// Attaches the proxy's network configuration. For each new cluster state, the table installer
@@ -427,6 +436,9 @@ impl TableInstallWorker {
         installed.map_err(|e| e.to_string())?;
         if let Some(flow_sync) = self.data_path.flow_sync() {
             flow_sync.wait_for_deferred_flow_imports(index);
+        }
+        if let Some((file, flows)) = self.data_path.moved_connections.get().zip(self.data_path.data_path().flow_sync()) {
+            file.restore(flows, &plan);
         }
         self.installed_forwarding_plan = Some(plan);
         Ok(())

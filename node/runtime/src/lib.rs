@@ -18,6 +18,7 @@
 //! | [`vip_probe`] | tests each service by connecting to its VIP |
 //! | [`outcomes`] | counts what real clients get from each backend |
 //! | [`passive_checks`] | excludes backends that fail real clients |
+//! | [`moved_connections`] | keeps the connections that have moved to another backend across a restart |
 //! | [`fail_open`] | reports together the health changes of a service that fails open |
 //! | [`routing`] | monitors the routing daemon that announces VIPs |
 //! | [`backend_dns`] | resolves backends that are configured by DNS name |
@@ -39,6 +40,7 @@ pub mod health_targets;
 pub mod installer;
 pub mod interface_settings;
 pub mod misdirected_traffic;
+pub mod moved_connections;
 pub mod neighbours;
 pub mod networks;
 pub mod node_addresses;

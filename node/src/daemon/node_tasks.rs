@@ -58,6 +58,7 @@ impl Tasks {
             "the task that holds results for fail_open",
             fail_open::release::release_held_results(balancer.clone()),
         );
+        self.add_finite(balancer.moved_connections.clone().save_changes(lane()));
         self.add_finite(capacity::measure::run_capacity_monitor(balancer.clone()));
         let routing = balancer.routing_monitor.clone().poll_daemon(config.routing.clone(), cluster());
         self.add("the task that polls the routing daemon", routing);

@@ -448,6 +448,12 @@ impl Engine {
         flow_sync::export_flows(&self.pipeline.flows, &self.forwarding_tables, groups, from, into)
     }
 
+    /// Returns the established connections that have moved away from the backend of their hash. A later
+    /// engine can import them with [`RESTORED_SYNC_ROUND`](super::RESTORED_SYNC_ROUND).
+    pub fn moved_flows(&mut self) -> Vec<super::FlowRecord> {
+        self.pipeline.flows.list_moved_flows()
+    }
+
     /// Sends the half-open full-NAT flows of the groups that are in a handover to other nodes, where
     /// their replies may arrive. Each call scans part of the flow table from position `from`, and
     /// returns the next position or `None` at the end.

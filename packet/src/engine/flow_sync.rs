@@ -355,6 +355,7 @@ impl SyncedFlowImporter<'_> {
             flows.unregister_evicted_flow(evicted, self.counters, now);
         }
         flows.register_flow(inserted.flow_id);
+        flows.mark_imported_flow_if_moved((service, place), inserted.flow_id, record, current_round);
         flows.attach_flow_to_persistence_entry(inserted.flow_id, !is_sole_owner);
         if is_sole_owner {
             // Forward the flow to the standby nodes now. If they have already finished their full

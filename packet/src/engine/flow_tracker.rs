@@ -8,6 +8,7 @@
 //! *Offloaded* flows ([`FlowEntry::is_offloaded`]) are the exception. The eBPF program creates them
 //! and tracks their TCP state, and the engine applies the program's events (see `offloaded`).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::closed_ports::ClosedPorts;
@@ -16,6 +17,7 @@ use super::counters::{EngineCounters, Event};
 use super::flow_cache::FlowCache;
 use super::flow_update::{FlowOutbox, FlowRecord, FlowUpdate};
 use super::half_open::{EvictedHalfOpenCounts, is_half_open, uses_ebpf_snat_port_range};
+use super::moved_flows::outlives_idle_timeout;
 use super::persistence::PersistenceTable;
 use super::state::ServiceAndBackendStates;
 use super::token_bucket::TokenBucket;
@@ -45,6 +47,8 @@ pub(crate) struct FlowTracker {
     pub(crate) outbox: Option<Box<dyn FlowOutbox>>,
     pub(super) young_flows: YoungFlows,
     pub(super) closed_ports: ClosedPorts,
+    /// The flows that have moved to another backend. Some of them may have ended.
+    pub(super) moved_flows: BTreeSet<FlowId>,
     /// Rate limit on new flows.
     pub(crate) new_flow_limiter: TokenBucket,
     /// Rate limit on synchronising flows before they are confirmed.
@@ -66,6 +70,7 @@ impl FlowTracker {
             outbox: None,
             young_flows: YoungFlows::default(),
             closed_ports: ClosedPorts::default(),
+            moved_flows: BTreeSet::new(),
             new_flow_limiter: TokenBucket::new(config.new_flows_per_second),
             unconfirmed_flow_sync_limiter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
             half_open_count: 0,
@@ -273,7 +278,8 @@ impl FlowTracker {
                     outbox.send(FlowUpdate::Tracked(FlowRecord::from_flow(states, flow)));
                 }
             };
-            let expired = self.flow_table.expire_next_flow(now, budget, seen, leaves, stays);
+            let outlives = |flow: &FlowEntry| outlives_idle_timeout(states, flow, now);
+            let expired = self.flow_table.expire_next_flow(now, budget, seen, leaves, outlives, stays);
             match expired? {
                 ExpiryOutcome::Removed(flow) => return Some(flow),
                 // The flow counts as closed only because it has been idle since the client's FIN.

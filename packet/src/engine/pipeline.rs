@@ -34,6 +34,7 @@ use super::icmp;
 use super::persistence::backend_for_sticky_client;
 use super::ports::{Egress, InterfaceConfigTable};
 use super::progress::{FailureLog, PendingHandshakes};
+use super::redispatch::old_syns::MovedHandshakes;
 use super::redispatch::{
     FailedAttempt, MIN_SYN_RETRANSMISSION_TIME, MovedConnections, refused_sequence_number,
 };
@@ -75,6 +76,7 @@ pub(crate) struct Pipeline {
     pub(super) syn_table: SynTable,
     pub(super) pending_handshakes: PendingHandshakes,
     pub(super) moved_connections: MovedConnections,
+    pub(super) moved_handshakes: MovedHandshakes,
     pub(super) min_syn_retransmission_time: Duration,
     pub(super) failure_log: FailureLog,
 }
@@ -96,6 +98,7 @@ impl Pipeline {
             syn_table: SynTable::default(),
             pending_handshakes: PendingHandshakes::default(),
             moved_connections: MovedConnections::default(),
+            moved_handshakes: MovedHandshakes::default(),
             min_syn_retransmission_time: MIN_SYN_RETRANSMISSION_TIME,
             failure_log: FailureLog::default(),
         }
@@ -411,6 +414,9 @@ impl Pipeline {
         let is_syn = segment == SegmentKind::Syn;
         let syn_kind = if is_syn && ip.has_payload() { SynKind::WithData } else { SynKind::Plain };
         let has_moved = is_syn && service.passive_checks && self.prepare_syn(cx, index, key);
+        if service.mode == Mode::NatTransparent && !service.tracks_all_flows {
+            self.undo_move_if_established(cx, (service, key), frame.bytes, ip);
+        }
         let mut chosen = match self.backend_selector.choose_backend(
             &mut self.flows,
             cx.forwarding_tables,
@@ -609,6 +615,10 @@ impl Pipeline {
         self.flows.register_and_sync_flow(inserted.flow_id, now);
         if chosen.is_diverted {
             self.flows.sync_flow_if_due(inserted.flow_id, true, now);
+            self.flows.mark_as_moved(service, inserted.flow_id);
+            if service.mode == Mode::NatTransparent {
+                self.moved_handshakes.begin(chosen.maglev_hash);
+            }
         }
         if cx.leases.is_in_handover(service.group_id, now) {
             self.flows.sync_flow_in_handover(inserted.flow_id, now);

@@ -1,5 +1,6 @@
 //! Moves a TCP connection to another backend if its backend refuses the SYN, is reported
-//! unreachable, or stays silent until the client repeats the SYN.
+//! unreachable, or stays silent. One unanswered SYN may just have been lost, so it moves the
+//! connection only if the backend is already excluded.
 //!
 //! The engine stores no SYN, so the client has to send it again. The engine hides the failure,
 //! creates the flow on the new backend in advance, and synchronises it. It also sends the client an
@@ -10,6 +11,7 @@
 //! A connection never moves once a backend may have accepted data from it. Before the handshake,
 //! only a SYN with data (TCP Fast Open) can deliver any.
 
+pub(crate) mod old_syns;
 pub(crate) mod steps;
 
 use std::collections::{HashMap, VecDeque};
@@ -17,7 +19,9 @@ use std::time::Duration;
 
 use etherparse::{icmpv4, icmpv6};
 
+use super::context::FrameContext;
 use crate::flow::{FlowId, FlowKey};
+use crate::tables::Service;
 use crate::time::BootTime;
 use crate::wire::{ParsedIpHeaders, Transport, bytes};
 
@@ -30,6 +34,9 @@ const MOVE_MEMORY: Duration = Duration::from_secs(8);
 /// A SYN that is repeated sooner than this is a duplicate from the network, and its answer may be on
 /// the way.
 pub(super) const MIN_SYN_RETRANSMISSION_TIME: Duration = Duration::from_millis(250);
+/// An untracked connection has no count of its SYNs. Clients first repeat a SYN after a second, so one
+/// that comes after this multiple of [`MIN_SYN_RETRANSMISSION_TIME`] is at least the third.
+const THIRD_SYN_TIME_FACTOR: u32 = 6;
 
 const TCP_SEQ_OFFSET: usize = 4;
 const TCP_ACK_OFFSET: usize = 8;
@@ -76,6 +83,13 @@ pub(super) struct FailedAttempt {
     pub(super) key: FlowKey,
     pub(super) backend_state_index: u32,
     pub(super) flow: Option<FlowId>,
+}
+
+/// Returns whether every answer of the service's backends passes through this node.
+fn sees_answers(cx: &FrameContext<'_>, service: &Service) -> bool {
+    service.mode.rewrites_addresses()
+        && !service.all_active
+        && !cx.leases.is_in_handover(service.group_id, cx.now)
 }
 
 /// Returns the sequence number of the SYN that a reset refuses. Only such a reset has an

@@ -8,6 +8,7 @@ impl FlowMarks {
     const DATA_IN_SYN: u8 = 1;
     const SYN_REPEATED: u8 = 2;
     const PAYLOAD_FROM_BACKEND: u8 = 4;
+    const MOVED: u8 = 8;
 
     /// The marks of a flow from another node, whose first packets this node has not seen.
     pub(super) const ADOPTED: FlowMarks =
@@ -41,5 +42,15 @@ impl FlowMarks {
     /// Records that the backend's first payload has been counted.
     pub fn set_payload_from_backend(&mut self) {
         self.0 |= Self::PAYLOAD_FROM_BACKEND;
+    }
+
+    /// Returns whether the flow has another backend than its hash selects.
+    pub fn is_moved(self) -> bool {
+        self.0 & Self::MOVED != 0
+    }
+
+    /// Records that the flow has another backend than its hash selects.
+    pub fn set_moved(&mut self) {
+        self.0 |= Self::MOVED;
     }
 }

@@ -271,6 +271,7 @@ impl FlowTable {
     /// - `seen` is called before a flow is removed, and returns when it was last active on another node.
     /// - `leaves` returns whether to remove a flow although it is active. It is called at least
     ///   once per idle timeout.
+    /// - `outlives` returns whether to keep an idle flow for one more idle timeout.
     /// - `stays` receives each of this node's own flows that is still active.
     pub fn expire_next_flow(
         &mut self,
@@ -278,6 +279,7 @@ impl FlowTable {
         budget: &mut usize,
         mut seen: impl FnMut(&mut FlowEntry) -> Option<BootTime>,
         leaves: impl Fn(&FlowEntry) -> bool,
+        outlives: impl Fn(&FlowEntry) -> bool,
         mut stays: impl FnMut(&Flow),
     ) -> Option<ExpiryOutcome> {
         if self.len == 0 {
@@ -307,6 +309,11 @@ impl FlowTable {
                 continue;
             }
             let flow = self.entries.get_mut(entry);
+            if outlives(flow) {
+                let due_ns = now.plus(flow.idle_timeout()).0;
+                self.timer_wheel.schedule(&mut self.entries, entry, due_ns);
+                continue;
+            }
             let deadline_ns = flow.expires_at_ns();
             let after = flow.tracking_state().presumed_closed_state().filter(|_| deadline_ns > now.0);
             let Some(after) = after else {

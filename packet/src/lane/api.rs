@@ -10,7 +10,7 @@ use super::flow_updates::FlowUpdateReceiver;
 use super::host::checks::TunnelledHealthCheckRegistry;
 use crate::announce::ConflictRecord;
 use crate::counters::{Counters, FlowFailure, TableUsage};
-use crate::engine::{Admission, FlowImportCounts, FlowUpdate};
+use crate::engine::{Admission, FlowImportCounts, FlowRecord, FlowUpdate};
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lease::Lease;
 use crate::plan::ForwardingPlan;
@@ -240,6 +240,9 @@ pub trait FlowSynchronisation: Send + Sync {
     /// position (`None` at the end). The scan starts at the position `from`, which is initially 0.
     /// Changes during the scan are reported as updates.
     fn export_flows(&self, groups: Arc<[u32]>, from: usize) -> Option<(Vec<FlowUpdate>, Option<usize>)>;
+
+    /// Returns the established connections that the passive health checks have moved to another backend.
+    fn moved_flows(&self) -> Option<Vec<FlowRecord>>;
 
     /// Applies at most [`MAX_FLOW_UPDATES_PER_BATCH`] updates from another node. `sync_round` is a
     /// non-zero number that identifies the synchronisation round. If this node holds a group's

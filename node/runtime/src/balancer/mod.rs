@@ -34,6 +34,7 @@ use crate::health_targets::HealthCheckedServices;
 use crate::installer::{DataPathAdapter, ForwardingTableInstallStatus, ForwardingTableInstaller};
 use crate::interface_settings::InterfaceSettingsMonitor;
 use crate::misdirected_traffic::MisdirectedTraffic;
+use crate::moved_connections::MovedConnectionFile;
 use crate::networks::TrafficCountersAtRouteWithdrawal;
 use crate::outcomes::SharedOutcomes;
 use crate::owner_hook::OwnerHookProgressTracker;
@@ -67,6 +68,8 @@ pub struct Balancer {
     pub outcomes: SharedOutcomes,
     /// The backends that this node's passive health checks have excluded.
     pub exclusions: SharedExclusions,
+    /// The copy of the moved connections for the next start.
+    pub moved_connections: Arc<MovedConnectionFile>,
     /// Keeps the backends from DNS up to date.
     pub backend_resolver: Arc<BackendResolver>,
     /// Tracks whether the traffic for each group's addresses reaches the group's owner.
@@ -108,6 +111,8 @@ impl Balancer {
         let state = data_path.data_path_state().clone();
         let network = Arc::new(LocalProxyRouteManager::new(config.id, state, service_interface(config)));
         data_path.set_proxy_network(network.clone());
+        let moved_connections = Arc::new(MovedConnectionFile::open(&config.data_dir));
+        data_path.set_moved_connections(moved_connections.clone());
         let statistics = Arc::new(ProxyStatistics::default());
         let proxy_supervisor = ProxySupervisor::start(
             config.id,
@@ -156,6 +161,7 @@ impl Balancer {
             tracked_checks: TrackedChecks::new(Arc::new(tracked_probe)),
             vip_probes: Arc::default(),
             exclusions: SharedExclusions::default(),
+            moved_connections,
             outcomes: SharedOutcomes::default(),
             fail_open_gate,
             backend_resolver: Arc::default(),

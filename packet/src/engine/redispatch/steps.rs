@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use super::{
-    FailedAttempt, MAX_MOVES_PER_CONNECTION, MovedConnection, TCP_SEQ_OFFSET, is_destination_unreachable,
-    refused_sequence_number,
+    FailedAttempt, MAX_MOVES_PER_CONNECTION, MovedConnection, TCP_SEQ_OFFSET, THIRD_SYN_TIME_FACTOR, is_destination_unreachable,
+    refused_sequence_number, sees_answers,
 };
 use crate::counters::{FlowFailure, FlowFailureReason};
 use crate::engine::admission::Admission;
@@ -50,7 +50,7 @@ impl Pipeline {
         self.moved_connections.by_key.get_mut(key)?.awaits_syn_for.take()
     }
 
-    /// Returns the earlier attempt that a SYN repeats, if that attempt got no answer.
+    /// Returns the earlier attempt that a SYN repeats, if its backend is not accepting it.
     fn find_unanswered_attempt(
         &mut self,
         cx: &FrameContext<'_>,
@@ -60,16 +60,17 @@ impl Pipeline {
         let states = &self.flows.service_and_backend_states;
         let may_have_flow = states.service(key.service).tracked_flows > 0;
         let flow = may_have_flow.then(|| self.flows.flow_table.find(&key)).flatten();
-        let sees_answers = service.mode.rewrites_addresses()
-            && !service.all_active
-            && !cx.leases.is_in_handover(service.group_id, cx.now);
-        let (backend_state_index, age) = match flow.map(|id| self.flows.flow_table.get(id)) {
-            Some(flow) if flow.is_unanswered() => (flow.backend_state_index, cx.now.since(flow.last_seen())),
+        let sees_answers = sees_answers(cx, service);
+        let (backend_state_index, age, is_third) = match flow.map(|id| self.flows.flow_table.get(id)) {
+            Some(flow) if flow.is_unanswered() => {
+                (flow.backend_state_index, cx.now.since(flow.last_seen()), flow.marks().is_syn_repeated())
+            }
             None if sees_answers && !service.tracks_all_flows => {
                 let hash = service.maglev_hash(key.client, service.destination_port(key.port));
                 let age = self.syn_table.age(hash, SynKind::Plain, cx.now)?;
                 let backend = service.backends_for_hash(hash).current_backend?;
-                (states.backend_state_index(index, backend), age)
+                let is_third = age >= self.min_syn_retransmission_time * THIRD_SYN_TIME_FACTOR;
+                (states.backend_state_index(index, backend), age, is_third)
             }
             _ => return None,
         };
@@ -77,7 +78,8 @@ impl Pipeline {
         if let Some(id) = flow {
             self.flows.flow_table.marks_mut(id).set_syn_repeated();
         }
-        (age >= self.min_syn_retransmission_time && (sees_answers || is_excluded)).then_some(FailedAttempt {
+        let is_not_accepting = is_excluded || sees_answers && is_third;
+        (age >= self.min_syn_retransmission_time && is_not_accepting).then_some(FailedAttempt {
             service_index: index,
             key,
             backend_state_index,
@@ -101,7 +103,11 @@ impl Pipeline {
                 let is_reset = matches!(ip.transport, Transport::Tcp { flags, .. } if flags.rst());
                 return service.passive_checks && (is_reset || !flow.is_in_steady_state());
             }
-            Some(flow) if flow.is_unanswered() => true,
+            Some(flow) if flow.is_unanswered() => {
+                let port = service.destination_port(attempt.key.port);
+                self.moved_handshakes.record_answer(service.maglev_hash(attempt.key.client, port), frame, ip);
+                true
+            }
             Some(_) => return false,
             None => {
                 let port = service.destination_port(attempt.key.port);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::redispatch::segment;
+use super::redispatch::{reply, segment};
 use super::*;
 use crate::engine::*;
 use crate::plan::*;
@@ -17,6 +17,16 @@ fn connect(node: &mut TestNode, ports: std::ops::Range<u16>) -> Vec<u32> {
     ports.map(|port| node.send_and_get_backend(&segment(false, port, SYN)).unwrap()).collect()
 }
 
+/// Like [`connect`], but in `nat-transparent` the backends also answer.
+fn connect_and_answer(node: &mut TestNode, mode: Mode, ports: std::ops::Range<u16>) -> Vec<u32> {
+    let chosen = connect(node, ports.clone());
+    for port in ports.filter(|_| mode == Mode::NatTransparent) {
+        let syn = node.send_frame(&segment(false, port, SYN)).expect_sent().1;
+        reply(node, &syn, SYN_ACK, 0);
+    }
+    chosen
+}
+
 fn share_of(backend: u32, chosen: &[u32]) -> usize {
     chosen.iter().filter(|b| **b == backend).count()
 }
@@ -29,7 +39,7 @@ fn exclusion_moves_new_connections_and_no_open_one() {
                 TestNode::new(vec![ServicePlan { scheduler, ..service_plan(mode, false, Protocol::Tcp, 3) }]);
             let mut chosen = connect(&mut node, 5000..5030);
             admit(&mut node, &[(2, Admission::Excluded)]);
-            let during = connect(&mut node, 5030..5330);
+            let during = connect_and_answer(&mut node, mode, 5030..5330);
             assert!(share_of(2, &chosen) > 0 && share_of(2, &during) == 0);
             assert!(
                 share_of(1, &during).abs_diff(150) < 40,

@@ -134,21 +134,117 @@ fn unreachable_backend_loses_the_connection() {
 }
 
 #[test]
-fn unanswered_connection_moves_and_the_late_answer_is_dropped() {
+fn connection_moves_at_its_third_syn_and_the_late_answer_is_dropped() {
     for (service, v6) in every_case() {
         let mut node = TestNode::new(vec![service.clone()]);
         let first = send_syn(&mut node, v6, 5000);
-        assert_eq!(
-            send_syn(&mut node, v6, 5000).dst,
-            first.dst,
-            "an immediate duplicate is no retransmission"
-        );
         node.advance_seconds(1);
+        assert_eq!(send_syn(&mut node, v6, 5000).dst, first.dst, "one SYN may have been lost: {service:?}");
+        node.advance_seconds(2);
         let second = send_syn(&mut node, v6, 5000);
         assert_ne!(second.dst, first.dst, "{service:?}");
         assert!(!is_forwarded(&reply(&mut node, &first, SYN_ACK, 0)), "{service:?}");
         assert!(is_forwarded(&reply(&mut node, &second, SYN_ACK, 0)));
     }
+}
+
+fn exclude_backend_of(node: &mut TestNode, service: &ServicePlan, syn: &ParsedFrame) {
+    let backend = service.backends.iter().find(|backend| backend.address == syn.dst.ip()).unwrap();
+    node.engine.set_admissions(&[(backend.id, Admission::Excluded)].into());
+}
+
+#[test]
+fn connection_moves_at_its_second_syn_if_its_backend_is_excluded() {
+    for (service, v6) in every_case() {
+        let mut node = TestNode::new(vec![service.clone()]);
+        let first = send_syn(&mut node, v6, 5000);
+        exclude_backend_of(&mut node, &service, &first);
+        node.advance_seconds(1);
+        assert_ne!(send_syn(&mut node, v6, 5000).dst, first.dst, "{service:?}");
+    }
+}
+
+#[test]
+fn old_copies_of_its_syn_do_not_move_an_established_connection() {
+    for (service, v6) in every_case() {
+        for (is_excluded, is_copy_answered) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut node = TestNode::new(vec![service.clone()]);
+            let first = send_syn(&mut node, v6, 5000);
+            reply(&mut node, &first, SYN_ACK, 0);
+            node.send_frame(&segment(v6, 5000, ACK));
+            if is_excluded {
+                exclude_backend_of(&mut node, &service, &first);
+            }
+            for _ in 0..3 {
+                node.advance_seconds(2);
+                let copy = send_syn(&mut node, v6, 5000);
+                if is_copy_answered && copy.dst != first.dst {
+                    // Another backend has another initial sequence number.
+                    let mut frame = Vec::new();
+                    let (from, to) = (copy.dst, copy.src);
+                    let tcp = ip_builder(from.ip(), to.ip()).tcp(from.port(), to.port(), 1 << 31, 65_535);
+                    tcp.syn().ack(1_001).write(&mut frame, &[]).unwrap();
+                    node.send_on_port(&frame, Port::Inside);
+                }
+                let next = node.send_frame(&segment(v6, 5000, ACK)).expect_sent().1;
+                assert_eq!(next.dst, first.dst, "{service:?} {is_excluded} {is_copy_answered}");
+                assert!(is_forwarded(&reply(&mut node, &first, ACK, 10)));
+            }
+        }
+    }
+}
+
+/// Returns a node with one established connection that has moved, and the SYN that its backend accepted.
+fn node_with_moved_connection(service: &ServicePlan) -> (TestNode, ParsedFrame, MockOutbox) {
+    let (mut node, outbox) = (TestNode::new(vec![service.clone()]), MockOutbox::default());
+    node.engine.set_flow_outbox(Box::new(outbox.clone()));
+    let refused = send_syn(&mut node, false, 5000);
+    refuse(&mut node, &refused);
+    let accepted = send_syn(&mut node, false, 5000);
+    reply(&mut node, &accepted, SYN_ACK, 0);
+    node.send_frame(&segment(false, 5000, ACK));
+    (node, accepted, outbox)
+}
+
+#[test]
+fn moved_connection_survives_the_idle_timeout_a_failover_and_a_restart() {
+    for mode in NAT_MODES {
+        let idle_timeout = Duration::from_secs(5);
+        let service =
+            ServicePlan { tcp_idle_timeout: idle_timeout, ..service_plan(mode, false, Protocol::Tcp, 3) };
+        let (mut owner, accepted, outbox) = node_with_moved_connection(&service);
+        let [mut standby, mut restarted] = [(); 2].map(|()| TestNode::new(vec![service.clone()]));
+        standby.set_lease(false, false);
+        standby.engine.apply_flow_updates_from_peer(&outbox.take(), 1, standby.now);
+        assert_eq!(standby.engine.moved_flows(), owner.engine.moved_flows());
+        let saved: Vec<FlowUpdate> =
+            owner.engine.moved_flows().into_iter().map(FlowUpdate::Tracked).collect();
+        restarted.engine.apply_flow_updates_from_peer(&saved, RESTORED_SYNC_ROUND, restarted.now);
+        for node in [&mut owner, &mut standby, &mut restarted] {
+            node.set_lease(true, true);
+            (0..60).for_each(|_| node.advance_seconds(1));
+            let next = node.send_frame(&segment(false, 5000, ACK)).expect_sent().1;
+            assert_eq!((next.src, next.dst), (accepted.src, accepted.dst), "{mode:?}");
+            node.send_frame(&segment(false, 5000, RST));
+            assert_eq!(node.engine.moved_flows(), []);
+        }
+    }
+}
+
+#[test]
+fn idle_moved_connection_does_not_hold_up_a_drain() {
+    let idle_timeout = Duration::from_secs(5);
+    let mut service = ServicePlan {
+        tcp_idle_timeout: idle_timeout,
+        ..service_plan(Mode::NatTransparent, false, Protocol::Tcp, 3)
+    };
+    let (mut node, accepted, _) = node_with_moved_connection(&service);
+    (0..20).for_each(|_| node.advance_seconds(1));
+    assert_eq!(node.engine.flow_count(), 1);
+    service.backends.iter_mut().find(|backend| backend.address == accepted.dst.ip()).unwrap().weight = 0;
+    node.engine.install_plan(plan_with_services(vec![service]), node.now).unwrap();
+    (0..7).for_each(|_| node.advance_seconds(1));
+    assert_eq!(node.engine.flow_count(), 0);
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn test_new_flow(n: u8, first: SegmentKind, bound: bool) -> NewFlow {
 fn expire_all(table: &mut FlowTable, now: BootTime) -> Vec<Flow> {
     let mut budget = usize::MAX;
     let expired =
-        std::iter::from_fn(|| table.expire_next_flow(now, &mut budget, |_| None, |_| false, |_| {}));
+        std::iter::from_fn(|| table.expire_next_flow(now, &mut budget, |_| None, |_| false, |_| false, |_| {}));
     expired
         .filter_map(|expired| match expired {
             ExpiryOutcome::Removed(flow) => Some(flow),
@@ -177,7 +177,7 @@ fn flow_expiry_stops_at_its_work_limit() {
     let late = BootTime(3600 * NANOS_PER_SECOND);
     let mut budget = 250;
     let mut first = 0;
-    while table.expire_next_flow(late, &mut budget, |_| None, |_| false, |_| {}).is_some() {
+    while table.expire_next_flow(late, &mut budget, |_| None, |_| false, |_| false, |_| {}).is_some() {
         first += 1;
     }
     assert!(budget == 0 && first < 200, "{first} flows expired with a budget of 250");
@@ -291,7 +291,7 @@ proptest! {
                 TableOperation::AdvanceTime(time) => {
                     now += time;
                     let mut budget = usize::MAX;
-                    while let Some(expired) = table.expire_next_flow(BootTime(now), &mut budget, |_| None, |_| false, |_| {}) {
+                    while let Some(expired) = table.expire_next_flow(BootTime(now), &mut budget, |_| None, |_| false, |_| false, |_| {}) {
                         match expired {
                             ExpiryOutcome::Removed(gone) => {
                                 let known = model.remove(&(gone.backend_state_index as u8));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::Sender;
 
-use crate::engine::{Engine, FlowImportCounts, FlowUpdate};
+use crate::engine::{Engine, FlowImportCounts, FlowRecord, FlowUpdate};
 use crate::time::BootTime;
 
 /// A request from the flow synchronisation thread to the engine thread.
@@ -14,6 +14,8 @@ pub enum FlowSyncRequest {
     QueueDelayedFlows(Sender<()>),
     /// Lists the flows of these VIP groups, starting at the given position in the flow table.
     ListFlows(Arc<[u32]>, usize, Sender<(Vec<FlowUpdate>, Option<usize>)>),
+    /// Lists the connections that have moved to another backend.
+    ListMovedFlows(Sender<Vec<FlowRecord>>),
     /// Applies flow updates from another node, and marks the flows with the number of the
     /// synchronisation round.
     ApplyUpdates(Vec<FlowUpdate>, u32, Sender<FlowImportCounts>),
@@ -35,6 +37,9 @@ impl FlowSyncRequest {
                 let mut updates = Vec::new();
                 let next = engine.export_flows(&groups, from, &mut updates);
                 let _ = answer.send((updates, next));
+            }
+            FlowSyncRequest::ListMovedFlows(answer) => {
+                let _ = answer.send(engine.moved_flows());
             }
             FlowSyncRequest::ApplyUpdates(updates, sync_round, answer) => {
                 let _ = answer.send(engine.apply_flow_updates_from_peer(&updates, sync_round, now));

@@ -668,6 +668,10 @@ impl FlowSynchronisation for AfPacketDataPath {
         self.query_engine(|answer| EngineCommand::FlowSync(FlowSyncRequest::ListFlows(groups, from, answer)))
     }
 
+    fn moved_flows(&self) -> Option<Vec<crate::engine::FlowRecord>> {
+        self.query_engine(|answer| EngineCommand::FlowSync(FlowSyncRequest::ListMovedFlows(answer)))
+    }
+
     fn import_flow_updates(&self, updates: Vec<FlowUpdate>, sync_round: u32) -> Option<FlowImportCounts> {
         self.query_engine(|answer| {
             EngineCommand::FlowSync(FlowSyncRequest::ApplyUpdates(updates, sync_round, answer))
