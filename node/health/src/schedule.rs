@@ -165,9 +165,26 @@ pub trait Probe: Send + Sync + 'static {
         &'a self,
         check: &'a DeduplicatedCheck,
     ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>>;
+
+    /// Like [`Probe::check`], and notifies `connected` if the backend accepts a TCP connection.
+    fn check_and_notify<'a>(
+        &'a self,
+        check: &'a DeduplicatedCheck,
+        _connected: Arc<tokio::sync::Notify>,
+    ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
+        self.check(check)
+    }
 }
 
 impl Probe for NetworkProber {
+    fn check_and_notify<'a>(
+        &'a self,
+        check: &'a DeduplicatedCheck,
+        connected: Arc<tokio::sync::Notify>,
+    ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
+        Box::pin(NetworkProber::check_and_notify(self, check, connected))
+    }
+
     fn check<'a>(
         &'a self,
         check: &'a DeduplicatedCheck,
@@ -478,6 +495,21 @@ impl HealthChecker {
     pub async fn check_once(&self, target: &CheckTarget) -> Option<CheckResult> {
         let check = target.deduplicated_check()?;
         Some(self.shared_task_state.probe.check(&check).await)
+    }
+
+    /// Like [`HealthChecker::check_once`], but passes as soon as the backend accepts the check's TCP
+    /// connection, however slow or wrong its response is. The check still runs to its end, because some
+    /// servers ban a host that breaks off its logins.
+    pub async fn check_reachability(&self, target: &CheckTarget) -> Option<CheckResult> {
+        let (check, context) = (target.deduplicated_check()?, self.shared_task_state.clone());
+        let connected = Arc::new(tokio::sync::Notify::new());
+        let notified = connected.clone();
+        let task = tokio::spawn(async move { context.probe.check_and_notify(&check, notified).await });
+        tokio::select! {
+            biased;
+            () = connected.notified() => Some(CheckResult::passed("connected")),
+            result = task => result.ok(),
+        }
     }
 }
 

@@ -437,7 +437,9 @@ impl TableInstallWorker {
         if let Some(flow_sync) = self.data_path.flow_sync() {
             flow_sync.wait_for_deferred_flow_imports(index);
         }
-        if let Some((file, flows)) = self.data_path.moved_connections.get().zip(self.data_path.data_path().flow_sync()) {
+        if let Some((file, flows)) =
+            self.data_path.moved_connections.get().zip(self.data_path.data_path().flow_sync())
+        {
             file.restore(flows, &plan);
         }
         self.installed_forwarding_plan = Some(plan);

@@ -41,7 +41,12 @@ impl MovedConnectionFile {
         let path = data_dir.join(FILE_NAME);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         let initial: Vec<FlowRecord> = text.lines().filter_map(parse).take(MAX_LISTED_MOVED_FLOWS).collect();
-        MovedConnectionFile { path, opened_at: Instant::now(), unrestored: Mutex::new(initial.clone()), initial }
+        MovedConnectionFile {
+            path,
+            opened_at: Instant::now(),
+            unrestored: Mutex::new(initial.clone()),
+            initial,
+        }
     }
 
     /// Gives the data path the connections whose backends are in `plan`, which it has just installed.
@@ -52,7 +57,8 @@ impl MovedConnectionFile {
         };
         // The lock keeps a save from finding these connections in neither place.
         let mut unrestored = lock(&self.unrestored);
-        let updates: Vec<FlowUpdate> = unrestored.extract_if(.., has_backend).map(FlowUpdate::Tracked).collect();
+        let updates: Vec<FlowUpdate> =
+            unrestored.extract_if(.., has_backend).map(FlowUpdate::Tracked).collect();
         for batch in updates.chunks(MAX_FLOW_UPDATES_PER_BATCH) {
             data_path.import_flow_updates(batch.to_vec(), RESTORED_SYNC_ROUND);
         }
@@ -93,7 +99,8 @@ impl MovedConnectionFile {
 }
 
 fn format_line(record: &FlowRecord) -> String {
-    let FlowRecord { key: FlowKey { service, port, client }, backend, snat_endpoint, encoded_flow_state } = record;
+    let FlowRecord { key: FlowKey { service, port, client }, backend, snat_endpoint, encoded_flow_state } =
+        record;
     let snat = snat_endpoint.map_or_else(|| "-".to_owned(), |snat| snat.to_string());
     format!("{service} {port} {client} {backend} {snat} {encoded_flow_state}\n")
 }
@@ -102,7 +109,11 @@ fn parse(line: &str) -> Option<FlowRecord> {
     let fields: Vec<&str> = line.split(' ').collect();
     let [service, port, client, backend, snat, state] = fields[..] else { return None };
     Some(FlowRecord {
-        key: FlowKey { service: service.parse().ok()?, port: port.parse().ok()?, client: client.parse().ok()? },
+        key: FlowKey {
+            service: service.parse().ok()?,
+            port: port.parse().ok()?,
+            client: client.parse().ok()?,
+        },
         backend: backend.parse().ok()?,
         snat_endpoint: if snat == "-" { None } else { Some(snat.parse().ok()?) },
         encoded_flow_state: state.parse().ok()?,

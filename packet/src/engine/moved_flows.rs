@@ -69,7 +69,11 @@ impl FlowTracker {
 
 /// Returns whether a flow stays in the table although its idle timeout has passed. A drain must not
 /// wait for such a flow.
-pub(super) fn outlives_idle_timeout(states: &ServiceAndBackendStates, flow: &FlowEntry, now: BootTime) -> bool {
+pub(super) fn outlives_idle_timeout(
+    states: &ServiceAndBackendStates,
+    flow: &FlowEntry,
+    now: BootTime,
+) -> bool {
     flow.marks().is_moved() && flow.state() == State::Established && {
         let backend = states.backend(flow.backend_state_index);
         backend.index_in_service.is_some()

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use komainu_packet::lane::{SharedPacketDataPath, TunnelTarget};
 use komainu_proto::domain::{CheckType, HealthCheck};
+use tokio::sync::Notify;
 
 mod body;
 mod dns;
@@ -58,6 +59,7 @@ pub use overload::OverloadSign;
 use session::CheckSession;
 
 use crate::patterns::{CheckPatterns, PatternCache};
+use crate::schedule::DeduplicatedCheck;
 
 /// Runs health checks over the network.
 #[derive(Clone)]
@@ -118,13 +120,7 @@ impl NetworkProber {
     /// it must first wait for other scripts or for its patterns to be compiled. If `proxy_protocol`
     /// is set, TCP connections begin with a PROXY protocol header.
     pub async fn check(&self, address: SocketAddr, check: &HealthCheck, proxy_protocol: bool) -> CheckResult {
-        let within = Duration::from_millis(check.timeout_ms.into());
-        let progress = &CheckProgress::default();
-        self.run_check(
-            &CheckEndpoint { address, proxy_protocol, tunnel: None, timeout: within, progress },
-            check,
-        )
-        .await
+        self.check_with_progress((address, proxy_protocol, None), check, &CheckProgress::default()).await
     }
 
     /// Runs `check` against a backend through `tunnel`. Like client packets, the check uses the VIP
@@ -135,18 +131,34 @@ impl NetworkProber {
         address: SocketAddr,
         check: &HealthCheck,
     ) -> CheckResult {
-        let Some(checks) = self.data_path.as_ref().and_then(|lane| lane.tunnelled_health_checks()) else {
+        self.check_with_progress((address, false, Some(tunnel)), check, &CheckProgress::default()).await
+    }
+
+    /// Runs `check`, and notifies `connected` as soon as the backend has accepted its TCP connection.
+    pub(crate) async fn check_and_notify(
+        &self,
+        check: &DeduplicatedCheck,
+        connected: Arc<Notify>,
+    ) -> CheckResult {
+        let destination = (check.address, check.proxy_protocol && check.tunnel.is_none(), check.tunnel);
+        self.check_with_progress(destination, &check.check_settings, &CheckProgress::notifying(connected))
+            .await
+    }
+
+    async fn check_with_progress(
+        &self,
+        (address, proxy_protocol, tunnel): (SocketAddr, bool, Option<TunnelTarget>),
+        check: &HealthCheck,
+        progress: &CheckProgress,
+    ) -> CheckResult {
+        let registry = self.data_path.as_ref().and_then(|lane| lane.tunnelled_health_checks());
+        if tunnel.is_some() && registry.is_none() {
             return CheckResult::failed(
                 "this node cannot send health checks through a tunnel: run `komainu check`",
             );
-        };
-        let within = Duration::from_millis(check.timeout_ms.into());
-        let (tunnel, progress) = (Some((tunnel, checks)), &CheckProgress::default());
-        self.run_check(
-            &CheckEndpoint { address, proxy_protocol: false, tunnel, timeout: within, progress },
-            check,
-        )
-        .await
+        }
+        let (tunnel, timeout) = (tunnel.zip(registry), Duration::from_millis(check.timeout_ms.into()));
+        self.run_check(&CheckEndpoint { address, proxy_protocol, tunnel, timeout, progress }, check).await
     }
 
     async fn run_check(&self, server: &CheckEndpoint<'_>, check: &HealthCheck) -> CheckResult {

@@ -1,8 +1,9 @@
 //! Recognises the signs of an overloaded backend.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use komainu_system::lock;
+use tokio::sync::Notify;
 
 use super::outcome::{CheckResult, Outcome};
 
@@ -45,11 +46,25 @@ pub(super) enum CheckStage {
 
 /// The stage of a running check. It outlives the check's future, which a timeout drops.
 #[derive(Debug, Default)]
-pub(super) struct CheckProgress(Mutex<CheckStage>);
+pub(super) struct CheckProgress {
+    stage: Mutex<CheckStage>,
+    /// Is notified when the backend has accepted the check's connection.
+    connected: Option<Arc<Notify>>,
+}
 
 impl CheckProgress {
+    pub(super) fn notifying(connected: Arc<Notify>) -> CheckProgress {
+        CheckProgress { stage: Mutex::default(), connected: Some(connected) }
+    }
+
     pub(super) fn enter(&self, stage: CheckStage) {
-        *lock(&self.0) = stage;
+        *lock(&self.stage) = stage;
+    }
+
+    /// Records that the backend has accepted the check's connection.
+    pub(super) fn record_connection(&self) {
+        self.enter(CheckStage::AwaitingResponse);
+        self.connected.iter().for_each(|connected| connected.notify_one());
     }
 
     /// Records that the check has run out of time.
@@ -100,7 +115,7 @@ impl CheckProgress {
     }
 
     fn stage(&self) -> CheckStage {
-        *lock(&self.0)
+        *lock(&self.stage)
     }
 }
 

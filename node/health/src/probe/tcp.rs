@@ -32,7 +32,7 @@ pub(super) async fn connect(server: &CheckEndpoint<'_>) -> Result<TcpStream, Str
     if source == server.address {
         return Err("connection refused".to_owned());
     }
-    server.progress.enter(CheckStage::AwaitingResponse);
+    server.progress.record_connection();
     if server.proxy_protocol {
         stream.write_all(&proxy_header(source, server.address)).await.map_err(|e| describe_io_error(&e))?;
     }

@@ -172,7 +172,7 @@ pub fn render(
         render_backend(
             &mut out,
             model,
-            pool,
+            (i, pool),
             locations.pool_paths.get(i).unwrap_or(&BackendSectionFilePaths::default()),
             servers,
         );
@@ -304,7 +304,7 @@ fn connect_timeout_ms(pool: &Pool) -> u32 {
 fn render_backend(
     out: &mut String,
     model: &HaproxyConfigModel,
-    pool: &Pool,
+    (index, pool): (usize, &Pool),
     locations: &BackendSectionFilePaths,
     servers: &HaproxyServers,
 ) {
@@ -322,6 +322,7 @@ fn render_backend(
     *out += ".if version_atleast(3.1)\n  option accept-unsafe-violations-in-http-response\n\
              .else\n  option accept-invalid-http-response\n.endif\n  option http-no-delay\n  \
              http-request disable-l7-retry if !{ method GET HEAD OPTIONS }\n";
+    failure_log::render_only_client_rules(out, index);
     if let Some(file) = &locations.sorry_page {
         let _ = writeln!(out, "  errorfile 503 {file}");
     }

@@ -7,6 +7,7 @@
 //! from the client, so a client cannot move the boundaries between the parts.
 
 use std::collections::HashMap;
+use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 
@@ -25,6 +26,22 @@ const MAX_FAILURES_PER_KIND: u8 = 32;
 /// The most characters that are kept of a request or an error text.
 const MAX_TEXT_LEN: usize = 200;
 
+/// A client is the only one of its service if no other address has sent a request for this many seconds.
+const ONLY_CLIENT_SECONDS: u32 = 10;
+
+/// Writes the rules that find out whether a client with a server error is the only client of its service.
+/// `index` is the position of the service in the configuration.
+pub(super) fn render_only_client_rules(out: &mut String, index: usize) {
+    let (client, changed_at) = (format!("proc.client_{index}"), format!("proc.client_changed_at_{index}"));
+    let _ = write!(
+        out,
+        "  http-request set-var({changed_at}) date if {{ src,strcmp({client}) -m bool }}\n  \
+         http-request set-var({client}) src\n  \
+         http-after-response set-var(txn.is_only_client) bool(1) if {{ status ge 500 }} \
+         !{{ date,sub({changed_at}) -m int le {ONLY_CLIENT_SECONDS} }}\n"
+    );
+}
+
 /// Returns the `log-format` of a frontend. `name` stands for the service until the client has one.
 /// `access_log` is the format of the access log, if the frontend has one.
 pub(super) fn log_format(name: &str, is_http: bool, access_log: Option<&str>) -> String {
@@ -33,7 +50,7 @@ pub(super) fn log_format(name: &str, is_http: bool, access_log: Option<&str>) ->
     let json = access_log.unwrap_or_default();
     format!(
         "{LINE_PREFIX}%ts|{status}|%[fc_err]|%ci|%cp|{name}|%b|%s|%[fc_err_str]|%[ssl_fc_err_str]|%[bc_err_str]|\
-         %[ssl_bc_err_str]{PART_SEPARATOR}{json}{PART_SEPARATOR}{request}"
+         %[ssl_bc_err_str]|%[var(txn.is_only_client)]{PART_SEPARATOR}{json}{PART_SEPARATOR}{request}"
     )
 }
 
@@ -81,6 +98,8 @@ pub struct ProxyFailure {
     pub status: u16,
     /// The method, host and path, or an empty string.
     pub request: String,
+    /// Whether the service has recently had no other client address, as behind a NAT gateway.
+    pub is_only_client: bool,
 }
 
 /// The failures since the last reading.
@@ -128,6 +147,7 @@ fn parse(line: LogLine<'_>) -> Option<ProxyFailure> {
         client_tls,
         backend_text,
         backend_tls,
+        only_client,
     ] = fields[..]
     else {
         return None;
@@ -157,7 +177,8 @@ fn parse(line: LogLine<'_>) -> Option<ProxyFailure> {
         (reason_of_termination(state, status, !backend.is_empty())?, explanation.to_owned())
     };
     // Path parameters can hold a session ID.
-    let request = line.request.split([';', '?']).next().filter(|text| *text != "-" && !text.contains("<BADREQ>"));
+    let request =
+        line.request.split([';', '?']).next().filter(|text| *text != "-" && !text.contains("<BADREQ>"));
     Some(ProxyFailure {
         at_unix_ms: unix_time_ms(),
         client: SocketAddr::new(ip.parse::<IpAddr>().ok()?.to_canonical(), port.parse().ok()?),
@@ -167,6 +188,7 @@ fn parse(line: LogLine<'_>) -> Option<ProxyFailure> {
         explanation,
         status,
         request: printable(request.unwrap_or_default()),
+        is_only_client: only_client == "1",
     })
 }
 
@@ -212,23 +234,26 @@ mod tests {
     fn lines_become_failures_without_secrets_or_control_characters() {
         for (line, expected) in [
             (
-                "--|500|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-\"\"\"\"\"\"GET a/b|\u{1b}c;jsessionid=1",
+                "--|500|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-|-\"\"\"\"\"\"GET a/b|\u{1b}c;jsessionid=1",
                 Some("192.0.2.7:9 server_error shop/be1 500 [] [GET a/b|?c]"),
             ),
             (
-                "SC|503|0|::1|9|v:80|service:shop|be1|Success|-|SSL handshake failure|error:0A000086:SSL routines::certificate verify failed\"\"\"\"\"\"GET a/",
+                "SC|503|0|::1|9|v:80|service:shop|be1|Success|-|SSL handshake failure|error:0A000086:SSL routines::certificate verify failed|-\"\"\"\"\"\"GET a/",
                 Some("[::1]:9 backend_tls shop/be1 503 [certificate verify failed] [GET a/]"),
             ),
             (
-                "PR|0|34|192.0.2.7|9|v:443|listener-0|<NOSRV>|SSL handshake failure|error:0A000418:SSL routines::tlsv1 alert unknown ca|-|-\"\"\"\"\"\"<BADREQ> -<BADREQ>",
+                "PR|0|34|192.0.2.7|9|v:443|listener-0|<NOSRV>|SSL handshake failure|error:0A000418:SSL routines::tlsv1 alert unknown ca|-|-|-\"\"\"\"\"\"<BADREQ> -<BADREQ>",
                 Some("192.0.2.7:9 client_tls v:443/ 0 [tlsv1 alert unknown ca] []"),
             ),
             (
-                "SC|0|0|192.0.2.7|9|db|service:db|<NOSRV>|Success|-|-|-\"\"\"\"\"\"-",
+                "SC|0|0|192.0.2.7|9|db|service:db|<NOSRV>|Success|-|-|-|-\"\"\"\"\"\"-",
                 Some("192.0.2.7:9 no_backend db/ 0 [] []"),
             ),
-            ("--|404|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-\"\"\"\"\"\"GET a/", None),
-            ("CR|400|0|192.0.2.7|9|v:80|listener-0|<NOSRV>|Success|-|-|-\"\"\"\"\"\"<BADREQ> -<BADREQ>", None),
+            ("--|404|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-|-\"\"\"\"\"\"GET a/", None),
+            (
+                "CR|400|0|192.0.2.7|9|v:80|listener-0|<NOSRV>|Success|-|-|-|-\"\"\"\"\"\"<BADREQ> -<BADREQ>",
+                None,
+            ),
             ("SC|503", None),
         ] {
             assert_eq!(summary(line).as_deref(), expected);
@@ -253,7 +278,7 @@ mod tests {
     fn flood_of_one_kind_hides_no_other() {
         let log = FailureLog::default();
         let record = |start: &str| {
-            log.record(LogLine::split(&format!("!{start}|0|192.0.2.7|9|v|service:a|b|-|-|-|-")).unwrap())
+            log.record(LogLine::split(&format!("!{start}|0|192.0.2.7|9|v|service:a|b|-|-|-|-|-")).unwrap())
         };
         assert_eq!((0..1000).filter(|_| record("PR|403")).count(), usize::from(MAX_FAILURES_PER_KIND));
         assert!(record("sH|504"));

@@ -38,6 +38,8 @@ pub struct Failure {
     pub request: String,
     /// Whether the connection was moved to another backend.
     pub was_retried: bool,
+    /// Whether the service is known to have no other client address at present.
+    pub is_only_client: bool,
 }
 
 impl Failure {
@@ -62,6 +64,7 @@ impl Failure {
             status: 0,
             request: String::new(),
             was_retried: failure.is_redispatched,
+            is_only_client: false,
         })
     }
 
@@ -76,8 +79,17 @@ impl Failure {
 
 impl From<ProxyFailure> for Failure {
     fn from(failure: ProxyFailure) -> Failure {
-        let ProxyFailure { at_unix_ms, client, service, backend, reason, explanation, status, request } =
-            failure;
+        let ProxyFailure {
+            at_unix_ms,
+            client,
+            service,
+            backend,
+            reason,
+            explanation,
+            status,
+            request,
+            is_only_client,
+        } = failure;
         Failure {
             at_unix_ms,
             client,
@@ -88,6 +100,7 @@ impl From<ProxyFailure> for Failure {
             status,
             request,
             was_retried: false,
+            is_only_client,
         }
     }
 }
@@ -138,6 +151,7 @@ pub(super) mod tests {
             status: 0,
             request: String::new(),
             was_retried: false,
+            is_only_client: false,
         }
     }
 

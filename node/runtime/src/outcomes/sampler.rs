@@ -10,7 +10,7 @@ use super::Source;
 use super::failure_list::Failure;
 use super::traffic::{DataPathReader, ProxyReader, Reading};
 use crate::balancer::Balancer;
-use crate::passive_checks::PassiveCheckRunner;
+use crate::passive_checks::{PassiveCheckRunner, failed_clients_by_backend};
 
 /// The interval between samples while clients arrive. It decides how many of them meet a fault.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
@@ -65,15 +65,18 @@ async fn follow_source(
         let (of_balancer, of_state) = (balancer.clone(), state.clone());
         let sample = move || {
             let (reading, failures) = read(&of_balancer, &of_state).unwrap_or_default();
+            let failed_clients = failed_clients_by_backend(&of_state, &failures);
             lock(&of_balancer.outcomes.ledger).add(&of_state, &reading, failures, Instant::now());
-            (read, reading.backends)
+            (read, reading.backends, failed_clients)
         };
         // A panic aborts the process, so the task fails only when the runtime shuts down.
-        let Ok((returned, backends)) = tokio::task::spawn_blocking(sample).await else { return };
+        let Ok((returned, backends, failed_clients)) = tokio::task::spawn_blocking(sample).await else {
+            return;
+        };
         read = returned;
         outcomes.sampled_at.send_modify(|all| all[source as usize] = Some(started_at));
         let (now, count) = (Instant::now(), backends.len() as u32);
-        passive_checks.observe(&state, &backends, now).await;
+        passive_checks.observe(&state, (&backends, &failed_clients), now).await;
         let interval = match passive_checks.needs_frequent_samples(now) {
             true => BUSY_INTERVAL.max(BUSY_INTERVAL_PER_BACKEND * count),
             false => IDLE_INTERVAL.max(IDLE_INTERVAL_PER_BACKEND * count),

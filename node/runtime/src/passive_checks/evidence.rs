@@ -1,17 +1,18 @@
 //! Decides whether a backend does clearly worse than its siblings.
 //!
 //! No rule has an absolute limit. A scan, a flood or a URL that fails everywhere raises the failure
-//! rate of all backends alike, so only a difference that chance cannot explain counts.
+//! rate of all backends alike, so only a difference that chance cannot explain counts. There are two
+//! kinds of evidence: the backend fails several clients ([`Episode`]), or it has stopped serving anybody
+//! ([`Outage`]).
 
 use std::time::{Duration, Instant};
 
+use super::failed_clients::{FailedClient, FailuresByClient};
 use crate::outcomes::Outcomes;
 
 /// The least log-likelihood ratio (half the G statistic) for an exclusion. Chance exceeds it about
 /// once in four billion comparisons. One of three backends needs 11 failures in a row to reach it.
 const MIN_LOG_LIKELIHOOD_RATIO: f64 = 20.0;
-/// The same for refusals on a single port, which no client can provoke. It takes 5 failures.
-const MIN_LOG_LIKELIHOOD_RATIO_OF_REFUSALS: f64 = 9.0;
 /// A backend's failure rate must exceed its siblings' by this much, and by this factor.
 const MIN_EXCESS_RATE: f64 = 0.25;
 const MIN_RATE_FACTOR: f64 = 3.0;
@@ -23,9 +24,9 @@ const EPISODE_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_SIBLING_OUTCOMES: u64 = 20;
 /// Stalls count only if this share of the siblings' clients get a quick response.
 const MIN_QUICK_SHARE: f64 = 0.75;
-/// With a hash scheduler, a failing backend must also serve fewer clients than this share of what its
-/// weight promises. A client that repeats one tuple adds failures, but takes no successes away.
-const MAX_SHARE_OF_EXPECTED_SUCCESSES: f64 = 0.75;
+/// A backend must have served nobody for this long since its first failure. A stall is counted after a
+/// second, so a pause of four seconds changes nothing.
+pub(super) const MIN_OUTAGE_TIME: Duration = Duration::from_millis(3500);
 
 /// A way in which a backend can fail its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +48,11 @@ impl Symptom {
             Symptom::Errors => Tally { good: of.responded, bad: of.errors },
             Symptom::Stalls => Tally { good: of.responded + of.errors, bad: of.stalled },
         }
+    }
+
+    /// Returns whether any client in `of` has got past this symptom and was served.
+    pub(super) fn is_disproved_by(self, of: &Outcomes) -> bool {
+        0 < if self == Symptom::NotAccepted { of.accepted } else { of.responded }
     }
 }
 
@@ -78,79 +84,65 @@ impl Tally {
     }
 }
 
-/// The properties of a service that decide what counts as evidence.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct EvidenceRules {
-    /// Whether clients return to their backend, so that one client's failures are not spread.
-    pub(super) is_sticky: bool,
-    /// Whether a connection's addresses and ports select its backend.
-    pub(super) is_hashed: bool,
-    pub(super) has_port_range: bool,
-}
-
 /// The outcomes of a backend and of its siblings over the same period.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Comparison {
     pub(super) own: Outcomes,
     pub(super) siblings: Outcomes,
-    /// The backend's weight divided by the siblings' weights, at the latest sample.
-    pub(super) relative_weight: f64,
+    /// Whether clients return to their backend, so that one client's failures are not spread.
+    pub(super) is_sticky: bool,
 }
 
 impl Comparison {
     pub(super) fn add(&mut self, sample: &Comparison) {
         self.own += sample.own;
         self.siblings += sample.siblings;
-        self.relative_weight = sample.relative_weight;
+        self.is_sticky = sample.is_sticky;
     }
 
     /// Returns the backend's tally. In a sticky service, it has only the failures that new clients must
     /// have met, because there are not enough successes for all of them.
-    pub(super) fn own_tally(&self, symptom: Symptom, rules: EvidenceRules) -> Tally {
+    pub(super) fn own_tally(&self, symptom: Symptom) -> Tally {
         let Tally { good, bad } = symptom.tally(&self.own);
         Tally {
             good,
-            bad: if rules.is_sticky { bad.min(self.own.scheduled.saturating_sub(good)) } else { bad },
+            bad: if self.is_sticky { bad.min(self.own.scheduled.saturating_sub(good)) } else { bad },
         }
     }
 
-    /// Returns whether the backend's failure rate is far above its siblings', however few the outcomes.
-    pub(super) fn shows_excess(&self, symptom: Symptom, rules: EvidenceRules) -> bool {
-        let own = self.own_tally(symptom, rules).failure_rate();
-        let siblings = symptom.tally(&self.siblings).failure_rate();
+    /// Returns whether the failure rate in `own` is far above the siblings', however few the outcomes.
+    pub(super) fn shows_excess(&self, symptom: Symptom, own: Tally) -> bool {
+        let (own, siblings) = (own.failure_rate(), symptom.tally(&self.siblings).failure_rate());
         own >= siblings + MIN_EXCESS_RATE && own >= siblings * MIN_RATE_FACTOR
     }
 
-    fn is_conclusive(&self, symptom: Symptom, rules: EvidenceRules) -> bool {
-        let (own, siblings) = (self.own_tally(symptom, rules), symptom.tally(&self.siblings));
-        let are_refusals =
-            symptom == Symptom::NotAccepted && self.own.unanswered == 0 && !rules.has_port_range;
-        let needed =
-            if are_refusals { MIN_LOG_LIKELIHOOD_RATIO_OF_REFUSALS } else { MIN_LOG_LIKELIHOOD_RATIO };
+    fn is_conclusive(&self, symptom: Symptom, own: Tally) -> bool {
+        let siblings = symptom.tally(&self.siblings);
         let ratio = own.log_likelihood() + siblings.log_likelihood() - own.plus(siblings).log_likelihood();
-        let expected_successes = siblings.good as f64 * self.relative_weight;
-        ratio >= needed
-            && self.shows_excess(symptom, rules)
+        ratio >= MIN_LOG_LIKELIHOOD_RATIO
+            && self.shows_excess(symptom, own)
             && (symptom != Symptom::Stalls
                 || self.siblings.quick as f64 >= MIN_QUICK_SHARE * siblings.total() as f64)
-            && (!rules.is_hashed || own.good as f64 <= MAX_SHARE_OF_EXPECTED_SUCCESSES * expected_successes)
     }
 }
 
-/// The period since a backend began to show one symptom.
-#[derive(Clone, Copy, Debug, Default)]
+/// The period since a backend began to show one symptom. Only clients that have really failed are
+/// known by their address, so stalls never make an episode conclusive.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Episode {
     comparison: Comparison,
+    clients: FailuresByClient,
     /// `None` if there is no episode.
     last_failure_at: Option<Instant>,
 }
 
 impl Episode {
-    /// Adds a sample. Returns the comparison if it shows that the backend does clearly worse.
+    /// Adds a sample. Returns the comparison if the backend does clearly worse, even without the client
+    /// that has failed most often.
     pub(super) fn add_sample(
         &mut self,
-        (symptom, rules): (Symptom, EvidenceRules),
-        sample: &Comparison,
+        symptom: Symptom,
+        (sample, failed_clients): (&Comparison, &[FailedClient]),
         now: Instant,
     ) -> Option<Comparison> {
         if symptom.tally(&sample.own).bad > 0 {
@@ -158,21 +150,48 @@ impl Episode {
         }
         let last_failure_at = self.last_failure_at?;
         self.comparison.add(sample);
-        let comparison = self.comparison;
+        failed_clients.iter().filter(|client| client.symptom == symptom).for_each(|c| self.clients.add(c));
+        let (comparison, all) = (self.comparison, symptom.tally(&self.comparison.own));
+        let own = comparison.own_tally(symptom);
+        let of_others = Tally { bad: own.bad.min(self.clients.without_worst_client(all.bad)), ..own };
         let do_siblings_fail_too = symptom.tally(&comparison.siblings).total() >= MIN_SIBLING_OUTCOMES
-            && !comparison.shows_excess(symptom, EvidenceRules::default());
-        if symptom.tally(&comparison.own).failure_rate() < MIN_EPISODE_RATE
+            && !comparison.shows_excess(symptom, all);
+        if all.failure_rate() < MIN_EPISODE_RATE
             || do_siblings_fail_too
             || now.duration_since(last_failure_at) >= EPISODE_TIMEOUT
         {
             *self = Episode::default();
         }
-        comparison.is_conclusive(symptom, rules).then_some(comparison)
+        comparison.is_conclusive(symptom, of_others).then_some(comparison)
     }
 
     /// Returns whether the backend fails so often that it is no yardstick for its siblings.
     pub(super) fn is_severe(&self, symptom: Symptom) -> bool {
         let own = symptom.tally(&self.comparison.own);
         own.bad >= 2 && own.bad > own.good
+    }
+}
+
+/// The period in which a backend has shown one symptom, and has served nobody.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Outage(Option<(Instant, Comparison)>);
+
+impl Outage {
+    /// Adds a sample. Returns the comparison if the outage is long, and the siblings do clearly better.
+    pub(super) fn add_sample(
+        &mut self,
+        symptom: Symptom,
+        sample: &Comparison,
+        now: Instant,
+    ) -> Option<Comparison> {
+        if symptom.is_disproved_by(&sample.own) {
+            self.0 = None;
+        } else if symptom.tally(&sample.own).bad > 0 {
+            self.0.get_or_insert((now, Comparison::default()));
+        }
+        let (since, comparison) = self.0.as_mut()?;
+        comparison.add(sample);
+        let is_long = now.duration_since(*since) >= MIN_OUTAGE_TIME;
+        (is_long && comparison.is_conclusive(symptom, comparison.own_tally(symptom))).then_some(*comparison)
     }
 }

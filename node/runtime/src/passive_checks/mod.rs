@@ -7,10 +7,12 @@
 //! |---|---|
 //! | `trigger` | decides when traffic calls for an extra health check |
 //! | `evidence` | compares a backend with its siblings |
+//! | `failed_clients` | tells the failures of many clients from those of one |
 //! | `pool` | excludes, tries and readmits the backends of one service |
 //! | `report` | shares the exclusions with status, metrics and alerts |
 
 mod evidence;
+mod failed_clients;
 mod pool;
 mod report;
 #[cfg(test)]
@@ -23,14 +25,15 @@ use std::time::{Duration, Instant};
 
 use komainu_health::probe::Outcome;
 use komainu_packet::engine::Admission;
-use komainu_proto::domain::{BackendId, Scheduler, Service, ServiceId};
+use komainu_proto::domain::{BackendId, CheckType, Scheduler, Service, ServiceId};
 use komainu_state::time::unix_time_ms;
 use komainu_state::{AUTOMATIC_CHANGE_AUTHOR, Change, ServiceState, State};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use self::evidence::EvidenceRules;
 pub use self::evidence::{Symptom, Tally};
+use self::failed_clients::FailedClientsByBackend;
+pub(crate) use self::failed_clients::failed_clients_by_backend;
 pub use self::pool::Cause;
 use self::pool::{Pool, PoolSettings};
 pub use self::report::{ExcludedBackend, SharedExclusions};
@@ -83,7 +86,7 @@ impl PassiveCheckRunner {
     pub(crate) async fn observe(
         &mut self,
         state: &State,
-        outcomes: &HashMap<BackendId, Outcomes>,
+        sample: (&HashMap<BackendId, Outcomes>, &FailedClientsByBackend),
         now: Instant,
     ) {
         self.follow_state(state, now);
@@ -91,7 +94,7 @@ impl PassiveCheckRunner {
         let usual_time =
             |id| checker.status(id).map_or(Duration::ZERO, |status| status.mean_check_duration());
         for (&service, WatchedService { state, pool, .. }) in &mut self.services {
-            for id in pool.observe(outcomes, usual_time, now) {
+            for id in pool.observe(sample, usual_time, now) {
                 let backend = state.backends.iter().find(|b| b.id == id);
                 let Some(backend) = backend.filter(|_| self.checks.len() < MAX_CONCURRENT_CHECKS) else {
                     pool.record_check(id, None, now);
@@ -99,7 +102,8 @@ impl PassiveCheckRunner {
                 };
                 let (checker, target) = (checker.clone(), check_target(&state.config, &backend.config));
                 self.checks.spawn(async move {
-                    let failure = checker.check_once(&target).await.filter(|r| r.outcome == Outcome::Failed);
+                    let failure =
+                        checker.check_reachability(&target).await.filter(|r| r.outcome == Outcome::Failed);
                     (service, id, failure.map(|result| result.reason))
                 });
             }
@@ -131,12 +135,8 @@ impl PassiveCheckRunner {
                 Some(watched) if Arc::ptr_eq(&watched.state, service) => watched,
                 earlier => {
                     let mut pool = earlier.map_or_else(|| Pool::new(now), |watched| watched.pool);
-                    let weights = service.configured_backends().map(|b| (b.id, service.weight(b)));
-                    pool.configure(
-                        pool_settings(service),
-                        &weights.filter(|(_, weight)| *weight > 0).collect(),
-                        now,
-                    );
+                    let backends = service.configured_backends().filter(|b| service.weight(b) > 0);
+                    pool.configure(pool_settings(service), &backends.map(|b| b.id).collect(), now);
                     WatchedService { state: service.clone(), epoch, pool }
                 }
             };
@@ -234,14 +234,12 @@ fn may_exclude(service: &Service) -> bool {
 fn pool_settings(service: &ServiceState) -> PoolSettings {
     let config = &service.config;
     let has_cookie = config.http.as_ref().is_some_and(|http| http.cookie.is_some());
-    // The checks of a service that fails open say nothing.
-    let has_usable_check = service.has_health_check() && !service.is_failing_open();
+    // The checks of a service that fails open say nothing. The proxy cannot tell a slow backend from an
+    // unreachable one, and neither can a script.
+    let is_script_for_proxy = config.mode.is_proxied() && config.health.kind == CheckType::Script;
+    let has_usable_check = service.has_health_check() && !service.is_failing_open() && !is_script_for_proxy;
     PoolSettings {
-        rules: EvidenceRules {
-            is_sticky: has_cookie || config.persistence_ms.is_some(),
-            is_hashed: config.scheduler == Scheduler::Maglev,
-            has_port_range: config.last_port.is_some(),
-        },
+        is_sticky: has_cookie || config.persistence_ms.is_some(),
         check_interval: has_usable_check.then(|| Duration::from_millis(config.health.interval_ms.into())),
     }
 }

@@ -1,20 +1,21 @@
 //! Decides which backends of one service get new clients. This module does no I/O.
 //!
-//! ```text
-//!            an extra check fails                 it does clearly worse
-//!  Excluded ◀──────────────────── Admitted ─────────────────────────────▶ Excluded ◀─┐
-//!     │                             ▲  ▲     its siblings now fail too      │  │     │ fails
-//!     └─────── a check passes ──────┘  ├────────────────────────────────────┘  ▼     │
-//!                                      └──────────── serves ─────────────── On trial ┘
-//! ```
+//! | Evidence | The exclusion ends when |
+//! |---|---|
+//! | Clients and an extra check cannot reach the backend. | A check reaches it. |
+//! | The backend serves nobody. | It serves anybody, on trial or late. |
+//! | The backend fails several clients. | It passes a trial. |
+//!
+//! The last two kinds also end if the failures spread to the siblings.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use komainu_packet::engine::Admission;
 use komainu_proto::domain::BackendId;
 
-use super::evidence::{Comparison, Episode, EvidenceRules, Symptom, Tally};
+use super::evidence::{Comparison, Episode, MIN_OUTAGE_TIME, Outage, Symptom, Tally};
+use super::failed_clients::{FailedClient, FailedClientsByBackend, FailuresByClient};
 use super::trigger::CheckTrigger;
 use crate::outcomes::Outcomes;
 
@@ -29,9 +30,9 @@ const FIRST_RECHECK_DELAY: Duration = Duration::from_millis(250);
 /// A trial passes with this many successes, once there has been time for stalls to show.
 const SUCCESSES_TO_PASS_TRIAL: u64 = 5;
 const MIN_TRIAL_TIME: Duration = Duration::from_millis(1500);
-/// A trial fails with this many failures, or with one failure and no success within the time.
+/// A trial fails with this many failures, not counting the client that fails most often. It also fails
+/// with any failure and no success within [`MIN_OUTAGE_TIME`].
 const FAILURES_TO_FAIL_TRIAL: u64 = 2;
-const TIME_TO_FAIL_TRIAL_WITHOUT_SUCCESS: Duration = Duration::from_secs(3);
 /// A trial that has had too few clients passes after this time.
 const MAX_TRIAL_TIME: Duration = Duration::from_secs(30);
 /// The siblings' failures during an exclusion are counted in windows of at least this length, and at
@@ -60,7 +61,26 @@ pub enum Cause {
         own: Tally,
         /// The siblings' outcomes in the same period.
         siblings: Tally,
+        /// Whether the only evidence is that the backend has served nobody for some time.
+        serves_nobody: bool,
     },
+}
+
+/// The outcomes of an excluded backend since it got a small share of the clients again.
+#[derive(Clone, Debug)]
+struct Trial {
+    started_at: Instant,
+    comparison: Comparison,
+    clients: FailuresByClient,
+}
+
+impl Trial {
+    fn has_failed(&self, symptom: Symptom, now: Instant) -> bool {
+        let own = self.comparison.own_tally(symptom);
+        let is_outage = own.good == 0 && now.duration_since(self.started_at) >= MIN_OUTAGE_TIME;
+        self.comparison.shows_excess(symptom, own)
+            && (is_outage || self.clients.without_worst_client(own.bad) >= FAILURES_TO_FAIL_TRIAL)
+    }
 }
 
 /// The exclusion of one backend.
@@ -72,8 +92,7 @@ pub(super) struct Exclusion {
     pub(super) is_confirmed: bool,
     /// The time of the next check or of the trial.
     next_step_at: Instant,
-    /// The start and the outcomes of the trial.
-    trial: Option<(Instant, Comparison)>,
+    trial: Option<Trial>,
     /// The start of the current window, and each sibling's outcomes in it.
     spread: (Instant, HashMap<BackendId, Tally>),
 }
@@ -101,7 +120,7 @@ impl Exclusion {
     /// Adds the siblings' outcomes. Returns whether at least half of them have taken over the failures,
     /// so that the clients or the load are the cause.
     fn have_failures_spread(&mut self, admitted: &[(BackendId, Outcomes)], now: Instant) -> bool {
-        let Cause::WorseThanSiblings { symptom, own, siblings } = self.cause else { return false };
+        let Cause::WorseThanSiblings { symptom, own, siblings, .. } = self.cause else { return false };
         let (started_at, tallies) = &mut self.spread;
         for (id, outcomes) in admitted {
             let tally = tallies.entry(*id).or_default();
@@ -147,8 +166,8 @@ impl Backoff {
 
 #[derive(Debug)]
 struct Member {
-    weight: u32,
     episodes: [Episode; 3],
+    outages: [Outage; 3],
     trigger: CheckTrigger,
     exclusion: Option<Exclusion>,
     exclusion_time: Backoff,
@@ -163,7 +182,8 @@ impl Member {
 /// The settings of a service that the passive checks need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PoolSettings {
-    pub(super) rules: EvidenceRules,
+    /// Whether clients return to their backend.
+    pub(super) is_sticky: bool,
     /// The interval of the health check, if the service has one.
     pub(super) check_interval: Option<Duration>,
 }
@@ -194,24 +214,25 @@ impl Pool {
         }
     }
 
-    /// Sets the backends that get new clients, with their weights. Any other backend is forgotten.
-    pub(super) fn configure(
-        &mut self,
-        settings: PoolSettings,
-        weights: &BTreeMap<BackendId, u32>,
-        now: Instant,
-    ) {
+    /// Sets the backends that get new clients. Any other backend is forgotten.
+    pub(super) fn configure(&mut self, settings: PoolSettings, backends: &BTreeSet<BackendId>, now: Instant) {
         self.settings = settings;
-        self.members.retain(|id, _| weights.contains_key(id));
-        for (&id, &weight) in weights {
-            let new = || Member {
-                weight,
+        self.members.retain(|id, _| backends.contains(id));
+        for &id in backends {
+            let member = self.members.entry(id).or_insert_with(|| Member {
                 episodes: Default::default(),
+                outages: Default::default(),
                 trigger: CheckTrigger::new(now),
                 exclusion: None,
                 exclusion_time: Backoff::default(),
-            };
-            self.members.entry(id).or_insert_with(new).weight = weight;
+            });
+            if settings.check_interval.is_none() {
+                // A check that is still running must not exclude the backend either.
+                member.trigger = CheckTrigger::new(now);
+                if member.exclusion.as_ref().is_some_and(Exclusion::ends_with_passed_check) {
+                    self.readmit(id, "its health check no longer counts");
+                }
+            }
         }
         while self.exclusions().count() > self.max_exclusions() {
             let weakest = self.exclusions().min_by_key(|(_, e)| (e.ends_with_passed_check(), e.since));
@@ -240,7 +261,7 @@ impl Pool {
     /// `usual_check_time` returns how long a backend's health check normally takes.
     pub(super) fn observe(
         &mut self,
-        outcomes: &HashMap<BackendId, Outcomes>,
+        (outcomes, failed_clients): (&HashMap<BackendId, Outcomes>, &FailedClientsByBackend),
         usual_check_time: impl Fn(BackendId) -> Duration,
         now: Instant,
     ) -> Vec<BackendId> {
@@ -250,9 +271,10 @@ impl Pool {
         let admitted: Vec<_> = self.members.iter().filter(is_admitted).map(|(id, _)| (*id, of(id))).collect();
         let mut due_checks = Vec::new();
         for (id, sample) in self.compare_with_siblings(&admitted, of) {
+            let sample = (&sample, failed_clients.get(&id).map_or(&[][..], Vec::as_slice));
             let is_check_due = match self.members.get(&id).is_some_and(|member| member.exclusion.is_some()) {
-                true => self.follow_exclusion(id, &sample, &admitted, now),
-                false => self.judge(id, &sample, &usual_check_time, now),
+                true => self.follow_exclusion(id, sample, &admitted, now),
+                false => self.judge(id, sample, &usual_check_time, now),
             };
             due_checks.extend(is_check_due.then_some(id));
         }
@@ -281,19 +303,12 @@ impl Pool {
         let are_failing_few = failing + self.members.len() - admitted.len() <= self.max_exclusions();
         let is_yardstick =
             |member: &Member| member.exclusion.is_none() && !(are_failing_few && member.is_failing_badly());
-        let (mut sum, mut total_weight) = (Outcomes::default(), 0);
-        for (id, member) in self.members.iter().filter(|(_, member)| is_yardstick(member)) {
-            sum += of(id);
-            total_weight += member.weight;
-        }
+        let mut sum = Outcomes::default();
+        self.members.iter().filter(|(_, member)| is_yardstick(member)).for_each(|(id, _)| sum += of(id));
         let compare = |(id, member): (&BackendId, &Member)| {
             let own = of(id);
-            let (siblings, sibling_weight) = match is_yardstick(member) {
-                true => (sum.without(own), total_weight - member.weight),
-                false => (sum, total_weight),
-            };
-            let relative_weight = f64::from(member.weight) / f64::from(sibling_weight.max(1));
-            (*id, Comparison { own, siblings, relative_weight })
+            let siblings = if is_yardstick(member) { sum.without(own) } else { sum };
+            (*id, Comparison { own, siblings, is_sticky: self.settings.is_sticky })
         };
         self.members.iter().map(compare).collect()
     }
@@ -302,20 +317,22 @@ impl Pool {
     fn judge(
         &mut self,
         id: BackendId,
-        sample: &Comparison,
+        (sample, failed_clients): (&Comparison, &[FailedClient]),
         usual_check_time: impl Fn(BackendId) -> Duration,
         now: Instant,
     ) -> bool {
-        let (PoolSettings { rules, check_interval }, is_held_off) =
-            (self.settings, self.holdoff.is_running(now));
+        let (check_interval, is_held_off) = (self.settings.check_interval, self.holdoff.is_running(now));
         let Some(member) = self.members.get_mut(&id) else { return false };
         let is_check_due =
             check_interval.is_some_and(|interval| member.trigger.add_sample(sample, interval, now));
         let mut cause = None;
-        for (symptom, episode) in Symptom::ALL.into_iter().zip(&mut member.episodes) {
-            if let Some(found) = episode.add_sample((symptom, rules), sample, now).filter(|_| !is_held_off) {
+        for (index, symptom) in Symptom::ALL.into_iter().enumerate() {
+            let episode = member.episodes[index].add_sample(symptom, (sample, failed_clients), now);
+            let outage = member.outages[index].add_sample(symptom, sample, now);
+            if let Some(found) = episode.or(outage).filter(|_| !is_held_off) {
                 let (own, siblings) = (symptom.tally(&found.own), symptom.tally(&found.siblings));
-                cause.get_or_insert(Cause::WorseThanSiblings { symptom, own, siblings });
+                let serves_nobody = episode.is_none();
+                cause.get_or_insert(Cause::WorseThanSiblings { symptom, own, siblings, serves_nobody });
             }
         }
         if member.trigger.is_check_running() {
@@ -342,7 +359,7 @@ impl Pool {
         let next_step_at =
             if is_by_check { now + FIRST_RECHECK_DELAY } else { member.exclusion_time.start(now) };
         member.exclusion = Some(Exclusion::new(cause, next_step_at, now));
-        member.episodes = Default::default();
+        (member.episodes, member.outages) = Default::default();
     }
 
     fn readmit(&mut self, id: BackendId, reason: &'static str) {
@@ -354,7 +371,7 @@ impl Pool {
     fn follow_exclusion(
         &mut self,
         id: BackendId,
-        sample: &Comparison,
+        (sample, failed_clients): (&Comparison, &[FailedClient]),
         admitted: &[(BackendId, Outcomes)],
         now: Instant,
     ) -> bool {
@@ -364,31 +381,36 @@ impl Pool {
             return false;
         };
         exclusion.is_confirmed |= now.duration_since(exclusion.since) >= MAX_TIME_UNTIL_REPORT;
-        let Cause::WorseThanSiblings { symptom, .. } = exclusion.cause else {
+        let Cause::WorseThanSiblings { symptom, serves_nobody, .. } = exclusion.cause else {
             return now >= exclusion.next_step_at && trigger.start_check(now);
         };
+        if serves_nobody && symptom.is_disproved_by(&sample.own) {
+            self.readmit(id, "it serves clients again");
+            return false;
+        }
         if exclusion.have_failures_spread(admitted, now) {
             *exclusion_time = Backoff::default();
             self.holdoff.start(now);
             self.readmit(id, "the other backends now fail too");
             return false;
         }
-        let Some((started_at, trial)) = &mut exclusion.trial else {
-            exclusion.trial = (now >= exclusion.next_step_at).then(|| (now, Comparison::default()));
+        let Some(trial) = &mut exclusion.trial else {
+            let begin = || Trial {
+                started_at: now,
+                comparison: Comparison::default(),
+                clients: FailuresByClient::default(),
+            };
+            exclusion.trial = (now >= exclusion.next_step_at).then(begin);
             return false;
         };
-        trial.add(sample);
-        let (age, rules) = (now.duration_since(*started_at), self.settings.rules);
-        let has_failed = |kind: &Symptom| {
-            let own = trial.own_tally(*kind, rules);
-            trial.shows_excess(*kind, rules)
-                && (*kind == symptom || *kind == Symptom::NotAccepted)
-                && (own.bad >= FAILURES_TO_FAIL_TRIAL
-                    || own.good == 0 && age >= TIME_TO_FAIL_TRIAL_WITHOUT_SUCCESS)
-        };
-        if Symptom::ALL.iter().any(has_failed) {
+        trial.comparison.add(sample);
+        failed_clients.iter().for_each(|client| trial.clients.add(client));
+        let age = now.duration_since(trial.started_at);
+        if trial.has_failed(symptom, now) || trial.has_failed(Symptom::NotAccepted, now) {
             (exclusion.trial, exclusion.next_step_at) = (None, exclusion_time.start(now));
-        } else if symptom.tally(&trial.own).good >= SUCCESSES_TO_PASS_TRIAL && age >= MIN_TRIAL_TIME {
+        } else if symptom.tally(&trial.comparison.own).good >= SUCCESSES_TO_PASS_TRIAL
+            && age >= MIN_TRIAL_TIME
+        {
             self.readmit(id, "it served its clients during a trial");
         } else if age >= MAX_TRIAL_TIME {
             self.readmit(id, "it did not fail during a trial");
@@ -403,7 +425,7 @@ impl Pool {
         match (&mut member.exclusion, failure) {
             (None, Some(reason)) if is_condemned => self.exclude(id, Cause::FailedCheck(reason), now),
             (Some(exclusion), None) if exclusion.ends_with_passed_check() => {
-                self.readmit(id, "it passes its health check");
+                self.readmit(id, "a health check reaches it again");
             }
             (Some(exclusion), Some(reason)) if exclusion.ends_with_passed_check() => {
                 let longest = self.settings.check_interval.unwrap_or_default().max(FIRST_RECHECK_DELAY);

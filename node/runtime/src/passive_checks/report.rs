@@ -44,14 +44,14 @@ impl Cause {
         match self {
             Cause::FailedCheck(reason) => format!("it failed a client, and then a health check ({reason})"),
             Cause::Silence(count) => format!("{count} {attempts} in a row and a health check got no answer"),
-            Cause::WorseThanSiblings { symptom, own, siblings } => {
+            Cause::WorseThanSiblings { symptom, own, siblings, .. } => {
                 let what = match symptom {
                     Symptom::NotAccepted if service.mode == Mode::Http => {
                         "failed to connect or had to be repeated"
                     }
                     Symptom::NotAccepted => "were refused or got no answer",
                     Symptom::Errors => "got a server error",
-                    Symptom::Stalls => "got no response within a second",
+                    Symptom::Stalls => "got no response",
                 };
                 let (bad, total) = (own.bad, own.total());
                 format!(

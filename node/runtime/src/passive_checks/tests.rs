@@ -1,6 +1,7 @@
 //! Runs the rules against simulated clients and backends.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use komainu_packet::engine::{Admission, TRIAL_SHARE_DIVISOR};
@@ -8,7 +9,8 @@ use komainu_proto::domain::BackendId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::evidence::EvidenceRules;
+use super::evidence::Symptom;
+use super::failed_clients::FailedClient;
 use super::pool::{Pool, PoolSettings};
 use crate::outcomes::{Outcomes, PATIENCE};
 
@@ -22,17 +24,27 @@ enum Reply {
     Silent,
     Error,
     Hangs,
+    /// The response comes after this many seconds.
+    Late(f64),
 }
 
 /// A client, as a simulated backend sees it.
 #[derive(Clone, Copy)]
 struct Visit {
     backend: u32,
+    /// The number of the client's address.
+    client: u32,
     /// The position of the client in the sequence of all clients.
     number: u64,
     /// The backend's clients in the current second.
     load: u64,
     chance: f64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Rules {
+    is_sticky: bool,
+    is_hashed: bool,
 }
 
 struct Site {
@@ -42,6 +54,11 @@ struct Site {
     rng: StdRng,
     per_second: f64,
     is_round_robin: bool,
+    /// The share of the visits that come from the address 0. Each other visit has its own address.
+    share_of_one_client: f64,
+    /// Whether the failures name their client. In `dsr`, they do not.
+    knows_clients: bool,
+    failed_clients: HashMap<BackendId, Vec<FailedClient>>,
     turn: u32,
     visits: u64,
     recent: Vec<(Instant, u32)>,
@@ -57,11 +74,12 @@ struct Site {
 }
 
 impl Site {
-    fn new(count: u32, rules: EvidenceRules, seed: u64) -> Site {
+    fn new(count: u32, rules: Rules, seed: u64) -> Site {
         let now = Instant::now();
         let mut pool = Pool::new(now);
-        let settings = PoolSettings { rules, check_interval: Some(Duration::from_secs(1)) };
-        pool.configure(settings, &(0..count).map(|id| (BackendId(id), 1)).collect(), now);
+        let settings =
+            PoolSettings { is_sticky: rules.is_sticky, check_interval: Some(Duration::from_secs(1)) };
+        pool.configure(settings, &(0..count).map(BackendId).collect(), now);
         Site {
             pool,
             count,
@@ -69,6 +87,9 @@ impl Site {
             rng: StdRng::seed_from_u64(seed),
             per_second: 50.0,
             is_round_robin: !rules.is_hashed,
+            share_of_one_client: 0.0,
+            knows_clients: true,
+            failed_clients: HashMap::new(),
             turn: 0,
             visits: 0,
             recent: Vec::new(),
@@ -83,7 +104,7 @@ impl Site {
     }
 
     fn of_three() -> Site {
-        Site::new(3, EvidenceRules::default(), 1)
+        Site::new(3, Rules::default(), 1)
     }
 
     fn admissions(&self) -> BTreeMap<u32, Admission> {
@@ -120,13 +141,17 @@ impl Site {
             for (_, id, new) in self.delayed.extract_if(.., |(at, ..)| *at <= now) {
                 *outcomes.entry(id).or_default() += new;
             }
-            for id in self.pool.observe(&outcomes, |_| Duration::from_millis(1), now) {
+            let failed_clients = std::mem::take(&mut self.failed_clients);
+            for id in self.pool.observe((&outcomes, &failed_clients), |_| Duration::from_millis(1), now) {
                 self.check_count += 1;
-                self.checks.push(match reply(Visit { backend: id.0, number: 1, load: 0, chance: 0.999 }) {
-                    Reply::Refused => (now, id, Some("connection refused".to_owned())),
-                    Reply::Silent => (now + CHECK_TIMEOUT, id, Some("timeout".to_owned())),
-                    _ => (now, id, None),
-                });
+                self.checks.push(
+                    match reply(Visit { backend: id.0, client: u32::MAX, number: 1, load: 0, chance: 0.999 })
+                    {
+                        Reply::Refused => (now, id, Some("connection refused".to_owned())),
+                        Reply::Silent => (now + CHECK_TIMEOUT, id, Some("timeout".to_owned())),
+                        _ => (now, id, None),
+                    },
+                );
             }
             for (_, id, failure) in self.checks.extract_if(.., |(at, ..)| *at <= now) {
                 self.pool.record_check(id, failure, now);
@@ -140,9 +165,18 @@ impl Site {
         let (backend, none) = (self.schedule(), Outcomes::default());
         self.recent.push((self.now, backend));
         let load = self.recent.iter().filter(|(_, of)| *of == backend).count() as u64;
-        let reply = reply(Visit { backend, number: self.visits, load, chance: self.rng.random() });
+        let client = if self.rng.random_bool(self.share_of_one_client) { 0 } else { self.visits as u32 + 1 };
+        let reply = reply(Visit { backend, client, number: self.visits, load, chance: self.rng.random() });
         self.visits += 1;
-        self.failed += u64::from(reply != Reply::Ok);
+        self.failed += u64::from(!matches!(reply, Reply::Ok | Reply::Late(_)));
+        if self.knows_clients && matches!(reply, Reply::Refused | Reply::Error) {
+            let symptom = if reply == Reply::Error { Symptom::Errors } else { Symptom::NotAccepted };
+            let address = (self.share_of_one_client < 1.0).then(|| IpAddr::from(Ipv4Addr::from_bits(client)));
+            self.failed_clients
+                .entry(BackendId(backend))
+                .or_default()
+                .push(FailedClient { symptom, address });
+        }
         let started = Outcomes { started: 1, scheduled: 1, ..none };
         let (at_once, later) = match reply {
             Reply::Ok => (Outcomes { accepted: 1, responded: 1, quick: 1, ..started }, none),
@@ -150,6 +184,11 @@ impl Site {
             Reply::Silent => (started, Outcomes { unanswered: 1, ..none }),
             Reply::Error => (Outcomes { accepted: 1, errors: 1, ..started }, none),
             Reply::Hangs => (Outcomes { accepted: 1, ..started }, Outcomes { stalled: 1, ..none }),
+            Reply::Late(seconds) => {
+                let delay = Duration::from_secs_f64(seconds);
+                self.delayed.push((self.now + delay, BackendId(backend), Outcomes { responded: 1, ..none }));
+                (Outcomes { accepted: 1, ..started }, Outcomes { stalled: (delay > PATIENCE).into(), ..none })
+            }
         };
         self.delayed.extend([
             (self.now, BackendId(backend), at_once),
@@ -162,14 +201,14 @@ fn first_backend(reply: Reply) -> impl Fn(Visit) -> Reply {
     move |visit| if visit.backend == 0 { reply } else { Reply::Ok }
 }
 
-const HASHED: EvidenceRules = EvidenceRules { is_sticky: false, is_hashed: true, has_port_range: false };
+const HASHED: Rules = Rules { is_sticky: false, is_hashed: true };
 
 #[test]
 fn faulty_backend_is_excluded_after_few_clients_and_returns_when_it_is_repaired() {
     for (fault, most_failures) in
-        [(Reply::Refused, 3), (Reply::Silent, 14), (Reply::Error, 15), (Reply::Hangs, 42)]
+        [(Reply::Refused, 3), (Reply::Silent, 14), (Reply::Error, 15), (Reply::Hangs, 90)]
     {
-        for rules in [EvidenceRules::default(), HASHED] {
+        for rules in [Rules::default(), HASHED] {
             let mut site = Site::new(3, rules, 7);
             site.run(2.0, |_| Reply::Ok);
             site.run(8.0, first_backend(fault));
@@ -214,7 +253,7 @@ fn at_most_half_of_the_backends_are_excluded() {
         (4, 4, Reply::Refused, 2),
         (1, 1, Reply::Refused, 0),
     ] {
-        let mut site = Site::new(count, EvidenceRules::default(), 3);
+        let mut site = Site::new(count, Rules::default(), 3);
         site.run(8.0, |visit| if visit.backend < faulty { fault } else { Reply::Ok });
         assert_eq!(
             (site.most_excluded, site.excluded().len()),
@@ -227,12 +266,12 @@ fn at_most_half_of_the_backends_are_excluded() {
 
 #[test]
 fn excluded_backend_returns_when_its_only_sibling_fails_or_leaves() {
-    let mut site = Site::new(2, EvidenceRules::default(), 1);
+    let mut site = Site::new(2, Rules::default(), 1);
     site.run(3.0, first_backend(Reply::Error));
     assert_eq!(site.excluded(), [0]);
     site.run(0.2, |visit| if visit.backend == 0 { Reply::Error } else { Reply::Refused });
     assert_eq!(site.excluded(), [1]);
-    site.pool.configure(PoolSettings::default(), &[(BackendId(1), 1)].into(), site.now);
+    site.pool.configure(PoolSettings::default(), &[BackendId(1)].into(), site.now);
     assert_eq!(site.excluded(), [0_u32; 0]);
 }
 
@@ -240,7 +279,7 @@ fn excluded_backend_returns_when_its_only_sibling_fails_or_leaves() {
 fn failures_that_meet_every_backend_exclude_nobody() {
     for fault in [Reply::Error, Reply::Hangs, Reply::Silent, Reply::Refused] {
         for (seed, share) in (0..).zip([0.005, 0.1, 0.3, 0.6, 0.95]) {
-            let mut site = Site::new(3, EvidenceRules { has_port_range: true, ..HASHED }, seed);
+            let mut site = Site::new(3, HASHED, seed);
             site.run(600.0, |visit| if visit.chance < share { fault } else { Reply::Ok });
             assert_eq!(site.most_excluded, 0, "{share} {fault:?}");
             assert!(site.check_count <= 3 * 603, "{} checks", site.check_count);
@@ -251,7 +290,7 @@ fn failures_that_meet_every_backend_exclude_nobody() {
 #[test]
 fn failing_url_in_step_with_round_robin_is_never_reported() {
     for count in 2..=4 {
-        let mut site = Site::new(count, EvidenceRules::default(), 1);
+        let mut site = Site::new(count, Rules::default(), 1);
         site.run(120.0, |visit| if visit.number % u64::from(count) == 0 { Reply::Error } else { Reply::Ok });
         assert!(!site.has_reported, "{count} backends");
     }
@@ -276,7 +315,7 @@ fn exclusion_ends_if_it_overloads_the_other_backends() {
 #[test]
 fn one_client_that_is_tied_to_a_backend_excludes_nobody() {
     let none = Outcomes::default();
-    let sticky = EvidenceRules { is_sticky: true, ..EvidenceRules::default() };
+    let sticky = Rules { is_sticky: true, ..Rules::default() };
     for (rules, pinned_client) in [
         (sticky, Outcomes { started: 9, accepted: 9, errors: 9, ..none }),
         (HASHED, Outcomes { started: 9, scheduled: 9, unanswered: 9, ..none }),
@@ -298,4 +337,85 @@ fn short_pause_diverts_clients_without_a_report() {
     assert_eq!(site.excluded(), [0]);
     site.run(2.0, |_| Reply::Ok);
     assert!(site.excluded().is_empty() && !site.has_reported);
+}
+
+/// Returns a site with two backends, whose first one has been paused for `elapsed` of `pause` seconds.
+fn paused_site(pause: f64, elapsed: f64) -> Site {
+    let mut site = Site::new(2, Rules::default(), 1);
+    site.run(2.0, |_| Reply::Ok);
+    for tick in 0..(elapsed / TICK.as_secs_f64()).round() as u32 {
+        let left = pause - f64::from(tick + 1) * TICK.as_secs_f64();
+        site.run(TICK.as_secs_f64(), first_backend(Reply::Late(left.max(0.0))));
+    }
+    site
+}
+
+#[test]
+fn pause_of_four_seconds_excludes_nobody() {
+    let mut site = paused_site(4.0, 4.0);
+    site.run(5.0, |_| Reply::Ok);
+    assert_eq!(site.most_excluded, 0);
+}
+
+#[test]
+fn long_pause_excludes_within_five_seconds_and_only_until_the_waiting_requests_succeed() {
+    assert_eq!(paused_site(7.0, 4.7).excluded(), [0]);
+    assert_eq!(paused_site(7.0, 6.9).excluded(), [0]);
+    assert_eq!(paused_site(7.0, 7.1).excluded(), [0_u32; 0]);
+}
+
+#[test]
+fn backend_that_is_always_slow_keeps_its_share() {
+    let mut site = Site::of_three();
+    site.run(60.0, first_backend(Reply::Late(3.0)));
+    site.run(
+        60.0,
+        |visit| if visit.backend == 0 && visit.chance < 0.7 { Reply::Late(9.0) } else { Reply::Ok },
+    );
+    assert_eq!(site.most_excluded, 0);
+}
+
+#[test]
+fn backend_that_fails_only_one_busy_client_stays() {
+    for (fault, knows_clients) in [(Reply::Refused, true), (Reply::Error, true), (Reply::Silent, false)] {
+        for rules in [Rules::default(), HASHED] {
+            let mut site = Site::new(3, rules, 2);
+            (site.per_second, site.share_of_one_client, site.knows_clients) = (200.0, 0.95, knows_clients);
+            // Other clients fail now and then on every backend.
+            site.run(120.0, |visit| match visit.backend == 0 && visit.client == 0 || visit.chance < 0.005 {
+                true => fault,
+                false => Reply::Ok,
+            });
+            assert_eq!(site.most_excluded, 0, "{fault:?} {rules:?}");
+        }
+    }
+}
+
+#[test]
+fn one_client_does_not_prolong_an_exclusion() {
+    let mut site = Site::of_three();
+    (site.per_second, site.share_of_one_client) = (200.0, 0.7);
+    site.run(3.0, first_backend(Reply::Error));
+    assert_eq!(site.excluded(), [0]);
+    site.run(15.0, |visit| if visit.backend == 0 && visit.client == 0 { Reply::Error } else { Reply::Ok });
+    assert_eq!(site.excluded(), [0_u32; 0]);
+}
+
+#[test]
+fn backend_that_serves_nobody_is_excluded_even_if_the_clients_are_one_or_unknown() {
+    for (knows_clients, seconds) in [(true, 1.0), (false, 3.7)] {
+        let mut site = Site::of_three();
+        (site.share_of_one_client, site.knows_clients) = (1.0, knows_clients);
+        site.run(seconds, first_backend(Reply::Error));
+        assert_eq!(site.excluded(), [0], "{knows_clients}");
+    }
+}
+
+#[test]
+fn exclusion_by_a_check_ends_when_the_service_fails_open() {
+    let mut site = Site::of_three();
+    site.run(1.0, first_backend(Reply::Refused));
+    assert_eq!(site.excluded(), [0]);
+    site.pool.configure(PoolSettings::default(), &(0..3).map(BackendId).collect(), site.now);
+    assert_eq!(site.excluded(), [0_u32; 0]);
 }

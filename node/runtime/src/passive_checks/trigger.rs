@@ -1,6 +1,7 @@
 //! Decides when the traffic of a backend calls for an extra health check.
 //!
-//! An extra check never counts towards `fall`. Otherwise a pause of a second could mark a backend down
+//! An extra check only tests whether the backend can be reached, because a slow or wrong response to a
+//! check says nothing about clients. It never counts towards `fall`. Otherwise a pause of a second could mark a backend down
 //! and close its connections.
 
 use std::time::{Duration, Instant};
@@ -16,9 +17,6 @@ const FALSE_ALARM_MEMORY: Duration = Duration::from_secs(20);
 const MIN_SILENCE: Duration = Duration::from_millis(40);
 /// This many extra checks can follow each other. After that, there is one per check interval.
 const MAX_BURST: u32 = 3;
-/// Server errors and stalls are common in healthy traffic, so they trigger at most one check in this
-/// many check intervals.
-const INTERVALS_BETWEEN_CHECKS_FOR_RESPONSES: u32 = 10;
 /// A check is overdue after this time, or after this multiple of its usual time if that is longer.
 const MIN_OVERDUE_TIME: Duration = Duration::from_millis(250);
 const OVERDUE_FACTOR: u32 = 4;
@@ -49,7 +47,6 @@ pub(super) struct CheckTrigger {
     last_false_alarm_at: Instant,
     /// The time at which the whole burst is available again.
     rested_at: Instant,
-    next_check_for_responses_at: Instant,
     running: Option<RunningCheck>,
 }
 
@@ -60,7 +57,6 @@ impl CheckTrigger {
             silent_attempts_needed: MIN_SILENT_ATTEMPTS,
             last_false_alarm_at: now,
             rested_at: now,
-            next_check_for_responses_at: now,
             running: None,
         }
     }
@@ -91,13 +87,9 @@ impl CheckTrigger {
                     || silence.attempts >= self.silent_attempts_needed
                         && now.duration_since(silence.since) >= MIN_SILENCE)
         });
-        let is_for_responses = own.errors + own.stalled > 0 && now >= self.next_check_for_responses_at;
         let has_budget = self.rested_at < now + interval * MAX_BURST - interval / 2;
-        if !(has_budget && (is_silent || own.refused > 0 || is_for_responses)) {
+        if !(has_budget && (is_silent || own.refused > 0)) {
             return false;
-        }
-        if is_for_responses {
-            self.next_check_for_responses_at = now + interval * INTERVALS_BETWEEN_CHECKS_FOR_RESPONSES;
         }
         self.rested_at = self.rested_at.max(now) + interval;
         self.running =

@@ -67,7 +67,8 @@ impl Pipeline {
         let table = &self.flows.flow_table;
         let Some(id) = table.find(&key).filter(|id| table.get(*id).state() == State::SynSent) else { return };
         let hash = service.maglev_hash(key.client, service.destination_port(key.port));
-        let Some(handshake) = self.moved_handshakes.slot(hash).take_if(|known| known.flow_hash == hash) else {
+        let Some(handshake) = self.moved_handshakes.slot(hash).take_if(|known| known.flow_hash == hash)
+        else {
             return;
         };
         let acknowledged = bytes::read_u32(frame, ip.l4_offset + TCP_ACK_OFFSET);

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use super::{
-    FailedAttempt, MAX_MOVES_PER_CONNECTION, MovedConnection, TCP_SEQ_OFFSET, THIRD_SYN_TIME_FACTOR, is_destination_unreachable,
-    refused_sequence_number, sees_answers,
+    FailedAttempt, MAX_MOVES_PER_CONNECTION, MovedConnection, TCP_SEQ_OFFSET, THIRD_SYN_TIME_FACTOR,
+    is_destination_unreachable, refused_sequence_number, sees_answers,
 };
 use crate::counters::{FlowFailure, FlowFailureReason};
 use crate::engine::admission::Admission;

@@ -41,8 +41,9 @@ fn test_new_flow(n: u8, first: SegmentKind, bound: bool) -> NewFlow {
 
 fn expire_all(table: &mut FlowTable, now: BootTime) -> Vec<Flow> {
     let mut budget = usize::MAX;
-    let expired =
-        std::iter::from_fn(|| table.expire_next_flow(now, &mut budget, |_| None, |_| false, |_| false, |_| {}));
+    let expired = std::iter::from_fn(|| {
+        table.expire_next_flow(now, &mut budget, |_| None, |_| false, |_| false, |_| {})
+    });
     expired
         .filter_map(|expired| match expired {
             ExpiryOutcome::Removed(flow) => Some(flow),

@@ -34,6 +34,10 @@ pub(super) async fn reload_warning(
     }
     let nodes: Vec<String> = nodes.into_iter().collect();
     (!nodes.is_empty()).then(|| {
-        FieldWarning::new("service", "", ChangeWarning::ReloadMayCloseConnections { nodes: join_names(&nodes) })
+        FieldWarning::new(
+            "service",
+            "",
+            ChangeWarning::ReloadMayCloseConnections { nodes: join_names(&nodes) },
+        )
     })
 }

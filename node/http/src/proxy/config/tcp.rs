@@ -10,8 +10,8 @@ use komainu_proto::http::{DEFAULT_QUEUE_TIMEOUT_MS, DEFAULT_RETRIES};
 
 use super::tls::ignored_verify_errors;
 use super::{
-    CONNECT_TIMEOUT_MS, HaproxyConfigPaths, RATE_LIMIT_STICK_TABLE, connect_timeout_ms, denied_client_condition,
-    render_backend_section_start,
+    CONNECT_TIMEOUT_MS, HaproxyConfigPaths, RATE_LIMIT_STICK_TABLE, connect_timeout_ms,
+    denied_client_condition, render_backend_section_start,
 };
 use crate::proxy::model::{HaproxyConfigModel, Pool, RouteTarget};
 use crate::proxy::quote::quote;
