@@ -5,10 +5,11 @@ mod awkward_traffic;
 mod benchmark;
 mod client;
 mod client_outcomes;
+mod healthy_backends;
+mod healthy_proxy;
 mod server;
 mod site;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use komainu_lab::cluster::document::{Service, http_check_toml};
@@ -31,6 +32,19 @@ const SLUGGISH_CHECK: &str = "interval_ms = 10000\nfall = 10";
 
 fn owner_metrics(site: &Site) -> String {
     crate::metrics::fetch_metrics(&site.bed, &site.bed.wait_for_owner(), "").1
+}
+
+/// Returns the metrics of the backends that the owner has ever excluded.
+fn exclusions(site: &Site) -> Vec<String> {
+    let metrics = owner_metrics(site);
+    let counts: Vec<&str> =
+        metrics.lines().filter(|line| line.starts_with("komainu_backend_exclusions")).collect();
+    assert_eq!(counts.len(), 3 * site.services.len(), "{metrics}");
+    counts
+        .into_iter()
+        .filter(|line| !line.ends_with(" 0") && !line.ends_with(" 0.0"))
+        .map(str::to_owned)
+        .collect()
 }
 
 fn failures(visits: &[Visit]) -> Vec<&String> {
@@ -56,7 +70,16 @@ fn connections_that_a_backend_does_not_accept_move_and_survive_a_failover() {
         services.into_iter().fold(document, ClusterConfigBuilder::with_service)
     });
     let open = |bed: &TestBed, family, port| {
-        Pingers::start(bed.client(), (vip(family), port).into(), 32, PING_INTERVAL, RESPONSE_TIMEOUT)
+        // Eight clients connect side by side, because a silent backend makes each wait for its third SYN.
+        let start =
+            || Pingers::start(bed.client(), (vip(family), port).into(), 4, PING_INTERVAL, RESPONSE_TIMEOUT);
+        std::thread::scope(|scope| {
+            [(); 8]
+                .map(|()| scope.spawn(start))
+                .into_iter()
+                .map(|t| t.join().unwrap())
+                .collect::<Result<Vec<_>, _>>()
+        })
     };
     // This also resolves the backends' link-layer addresses.
     for (_, family, port) in targets {
@@ -85,7 +108,8 @@ fn connections_that_a_backend_does_not_accept_move_and_survive_a_failover() {
         .unwrap();
     bed.cluster.sigkill(&owner);
     bed.wait_for_owner_other_than(&owner);
-    for (pingers, target) in connections.into_iter().zip(targets) {
+    let connections = connections.into_iter().zip(targets);
+    for (pingers, target) in connections.flat_map(|(all, target)| all.into_iter().map(move |p| (p, target))) {
         let have_replies = pingers.wait_for_replies(3, CLUSTER_STATE_WAIT_TIMEOUT);
         let reports = pingers.stop();
         assert!(
@@ -150,37 +174,6 @@ fn sick_backend_is_excluded_with_its_evidence_and_returns_when_it_is_repaired() 
     drop(clients);
     assert_all_served(&site, "direct", PAGES);
     assert_all_served(&site, "udp", Action::Datagram);
-}
-
-#[test]
-fn proxy_gives_up_a_silent_backend_quickly_and_repeats_only_safe_requests() {
-    let site = Site::start(TestCpuDemand::Shared, |lab| {
-        let keys = "passive_checks = false\n[service.http]\nresponse_ms = 1500";
-        let web = service(lab, "web", "http", 81);
-        vec![Service { extra_toml: keys.to_owned(), health_toml: "type = 'none'".to_owned(), ..web }]
-    });
-    site.servers[0].behave(Behaviour::Hangs);
-    let visits = site.clients("web", 30, Action::Requests(&["/order"]), 1.0);
-    let posts: Vec<String> = site
-        .servers
-        .iter()
-        .flat_map(|server| server.posts())
-        .filter(|post| post.contains("/order"))
-        .collect();
-    assert_eq!(posts.iter().collect::<BTreeSet<_>>().len(), posts.len(), "a POST was repeated: {posts:?}");
-    let lost_posts = site.servers[0].posts().iter().filter(|post| post.contains("/order")).count();
-    assert_eq!(failures(&visits).len(), lost_posts, "every GET must be served: {visits:?}");
-    assert!(
-        visits.iter().any(|visit| visit.result.is_ok() && visit.took > Duration::from_secs(1)),
-        "{visits:?}"
-    );
-
-    site.set_victims_powered(false);
-    let mut visits = site.clients("web", 30, PAGES, 1.0);
-    assert!(failures(&visits).is_empty(), "{visits:?}");
-    visits.retain(|visit| visit.took > Duration::from_millis(900));
-    let quickest = visits.iter().map(|visit| visit.took).min().unwrap();
-    assert!(quickest < Duration::from_secs(4), "the proxy waited {quickest:?} for a dead host");
 }
 
 #[test]

@@ -83,11 +83,6 @@ fn ten_minutes_of_awkward_traffic_exclude_nobody() {
         drop(flood);
         std::thread::sleep(Duration::from_secs(17));
     }
-    let metrics = super::owner_metrics(&site);
-    let exclusions: Vec<&str> =
-        metrics.lines().filter(|line| line.starts_with("komainu_backend_exclusions")).collect();
-    assert_eq!(exclusions.len(), 3 * site.services.len(), "{metrics}");
-    let excluded: Vec<_> =
-        exclusions.iter().filter(|line| !line.ends_with(" 0") && !line.ends_with(" 0.0")).collect();
+    let excluded = super::exclusions(&site);
     assert!(excluded.is_empty(), "{excluded:#?}\n{}", site.cli(&["events"]));
 }

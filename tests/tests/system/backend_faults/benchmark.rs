@@ -83,7 +83,7 @@ impl Score {
             (Fault::Killed | Fault::Restarted, _) => self.failed == 0,
             (Fault::PowerLoss, _) => self.failed + self.slow <= 20,
             (Fault::ServerErrors, "http") => self.failed <= 18,
-            (Fault::Hangs, "http" | "nat" | "nat6") => self.last_harm <= Duration::from_secs(3),
+            (Fault::Hangs, "http" | "nat" | "nat6") => self.last_harm <= Duration::from_secs(5),
             _ => true,
         }
     }

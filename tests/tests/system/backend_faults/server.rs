@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -16,20 +16,28 @@ pub const BACKEND_PORT: u16 = 2600;
 pub const ONE_WAY_PORT: u16 = 2601;
 const LONG_POLL_TIME: Duration = Duration::from_secs(20);
 
-/// How a server treats ordinary requests. It always passes the check on `/healthz`.
+/// How a server treats ordinary requests. Unless it says otherwise, the check on `/healthz` passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Behaviour {
     #[default]
     Healthy,
     ServerErrors,
     Hangs,
+    /// Closes each connection without a response.
+    Closes,
+    /// Responds after this time.
+    Slow(Duration),
+    /// Responds to nothing until this time, not even to the check.
+    PausedUntil(Instant),
+    /// Serves its clients, but fails the check.
+    FailsCheck,
 }
 
 #[derive(Default)]
 struct Shared {
     behaviour: Behaviour,
-    /// The request lines of all POST requests.
-    posts: Vec<String>,
+    /// The request lines of all requests except the checks.
+    requests: Vec<String>,
 }
 
 pub struct FaultyServer {
@@ -51,8 +59,9 @@ impl FaultyServer {
         self.shared.lock().unwrap().behaviour = behaviour;
     }
 
-    pub fn posts(&self) -> Vec<String> {
-        self.shared.lock().unwrap().posts.clone()
+    /// Returns the request lines that contain `text`.
+    pub fn requests_with(&self, text: &str) -> Vec<String> {
+        self.shared.lock().unwrap().requests.iter().filter(|line| line.contains(text)).cloned().collect()
     }
 
     /// Closes all sockets, as the kernel does when a process is killed.
@@ -102,26 +111,40 @@ impl Drop for FaultyServer {
 }
 
 /// Serves one request. On every backend, `/fail` fails, `/missing` is not found, `/poll` waits, and
-/// `/close` gets no response.
+/// `/close` gets no response. After `/keep`, the connection stays open until the next request arrives,
+/// as if the server closed an idle connection at that moment. `/not-on-NAME` fails on one backend.
 async fn respond(stream: TcpStream, name: String, shared: Arc<Mutex<Shared>>) -> std::io::Result<()> {
     let mut lines = BufReader::new(stream).lines();
     let Some(request) = lines.next_line().await? else { return Ok(()) };
     while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
+    let is_check = request.contains(" /healthz");
     let behaviour = {
         let mut shared = shared.lock().unwrap();
-        shared.posts.extend(request.starts_with("POST").then(|| request.clone()));
-        if request.contains(" /healthz") { Behaviour::Healthy } else { shared.behaviour }
+        shared.requests.extend((!is_check).then(|| request.clone()));
+        match (shared.behaviour, is_check) {
+            (Behaviour::FailsCheck, true) => Behaviour::ServerErrors,
+            (behaviour @ Behaviour::PausedUntil(_), _) | (behaviour, false) => behaviour,
+            (_, true) => Behaviour::Healthy,
+        }
     };
-    if behaviour == Behaviour::Hangs {
-        return lines.next_line().await.map(drop);
+    match behaviour {
+        Behaviour::Hangs => return lines.next_line().await.map(drop),
+        Behaviour::Slow(delay) => tokio::time::sleep(delay).await,
+        Behaviour::PausedUntil(end) => tokio::time::sleep_until(end.into()).await,
+        _ => {}
     }
-    if request.contains(" /close") {
+    if behaviour == Behaviour::Closes || request.contains(" /close") {
         return Ok(());
+    }
+    if request.contains(" /keep") {
+        lines.get_mut().get_mut().write_all(b"HTTP/1.1 200 X\r\nContent-Length: 0\r\n\r\n").await?;
+        return lines.next_line().await.map(drop);
     }
     if request.contains(" /poll") {
         tokio::time::sleep(LONG_POLL_TIME).await;
     }
-    let status = if behaviour == Behaviour::ServerErrors || request.contains(" /fail") { 500 } else { 200 };
+    let fails = request.contains(" /fail") || request.contains(&format!(" /not-on-{name}"));
+    let status = if behaviour == Behaviour::ServerErrors || fails { 500 } else { 200 };
     let status = if request.contains(" /missing") { 404 } else { status };
     let response =
         format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{name}", name.len());
