@@ -14,7 +14,9 @@ QUICK ?=
 SEEDS ?= 10000
 SEED ?= 1
 # The number of simulated clusters in `make test-all`. `make sim` runs SEEDS.
-TEST_SEEDS ?= 1000
+TEST_SEEDS ?= 3000
+# The system tests of `make test-rest`: `all` or `ci`.
+TEST_SCOPE ?= all
 # The cargo profile of `make test`. `make test-all` uses `dev` for all tests, so that it builds once.
 TEST_PROFILE ?= quick
 MUTATE ?=
@@ -27,7 +29,7 @@ ARM64 := aarch64-unknown-linux-gnu
 BUILD_ARM64 := cargo build --package komainu-node --target $(ARM64) --config 'target.$(ARM64).linker="aarch64-linux-gnu-gcc"'
 PLATFORMS ?= debian12,debian13,debian12-arm64,debian13-arm64-16k
 
-.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test second-faults backend-faults import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
+.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-ci test-times test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test second-faults backend-faults import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
 
 define HELP
 Try and install
@@ -41,7 +43,8 @@ Try and install
 Test
   make test           run the unit tests and the core system tests
   make test-fast      run only the unit tests
-  make test-all       run what CI runs
+  make test-ci        run what CI runs
+  make test-all       run every test that is not a long run
   make lint           check formatting, clippy and licences
 
 Long runs
@@ -113,10 +116,19 @@ test: ## run the unit and property tests and the core system tests (needs root o
 
 test-rest: ## run the tests that `make test` leaves out (needs root or sudo)
 	@deploy/setup.sh test
-	TEST_PROFILE=dev SEEDS=$(TEST_SEEDS) tests/run.sh rest
+	TEST_PROFILE=dev TEST_SCOPE=$(TEST_SCOPE) SEEDS=$(TEST_SEEDS) tests/run.sh rest
 
 test-all: TEST_PROFILE = dev
-test-all: test kernel-test test-rest ## run every test
+test-all: test kernel-test test-rest ## run every test that is not a long run
+
+test-ci: TEST_SCOPE = ci
+test-ci: TEST_SEEDS = 300
+test-ci: test-all ## run what CI runs: `make test-all` with fewer seeds, and without the system tests for a release
+
+test-times: ## run the system tests one by one, and record their CPU time in tests/system-tests.tsv; ARGS=proxy:: selects tests (needs root)
+	@deploy/setup.sh test
+	$(BUILD_TESTS)
+	tests/measure.sh $(ARGS)
 
 # The first command runs the tests that `make test-all` runs only on `tc`. The loop skips every test
 # that selects a data path.

@@ -5,6 +5,8 @@
 #   tests/run.sh core    unit and property tests, and the system tests in tests/core.txt
 #   tests/run.sh rest    all other tests, including the simulator
 #
+# With TEST_SCOPE=ci, the rest leaves out the system tests that tests/system-tests.tsv keeps for a release.
+#
 # TEST_PROFILE selects the cargo profile. The rest needs the optimised crates of `dev`, the default.
 #
 # Every cargo command selects the whole workspace. A subset would enable different features of the
@@ -19,7 +21,32 @@ cargo_test_with_tools=(cargo test --workspace --profile "${TEST_PROFILE:-dev}")
 cargo_test=("${cargo_test_with_tools[@]}" --exclude komainu-tools)
 system=("${cargo_test[@]}" --test system -- --exact)
 unit=("${cargo_test[@]}" --no-fail-fast --lib "${core_programs[@]/#/--test=}")
+# The most CPU seconds that the system tests of CI may have in tests/system-tests.tsv.
+ci_budget_seconds=1200
+# A system test that is not listed there counts with this time.
+unlisted_test_seconds=20
+skipped=("${core[@]}")
 status=0
+
+# Leaves out the system tests for a release. Fails if the others exceed their budget.
+limit_to_ci_budget() {
+    local tests seconds
+    mapfile -t -O "${#skipped[@]}" skipped < <(awk '$1 == "release" { print $3 }' tests/system-tests.tsv)
+    tests=$(comm -23 <(list_system_tests) <(list_system_tests --ignored))
+    seconds=$(awk -v unlisted="$unlisted_test_seconds" '
+        NR == FNR { seconds[$3] = $1 == "ci" ? $2 : 0; next }
+        { sum += $1 in seconds ? seconds[$1] : unlisted }
+        END { print sum }' tests/system-tests.tsv - <<<"$tests")
+    echo "run.sh: the system tests of CI take $seconds of at most $ci_budget_seconds CPU seconds"
+    if [ "$seconds" -gt "$ci_budget_seconds" ]; then
+        echo "run.sh: record new tests with \"make test-times\", and mark some as \"release\" in tests/system-tests.tsv" >&2
+        return 1
+    fi
+}
+
+list_system_tests() {
+    "${system[@]}" --list "$@" 2>/dev/null | sed -n 's/: test$//p' | sort
+}
 
 # Runs the simulator, and builds the previous release for the upgrade test. Both need only CPU time.
 # The build comes last, because it holds the lock that cargo needs to start the system tests.
@@ -34,7 +61,7 @@ run_untimed_work() {
 run_timed_work() {
     local status=0
     "${cargo_test[@]}" --no-fail-fast "${programs[@]/#/--test=}" || status=$?
-    "${system[@]}" "${core[@]/#/--skip=}" || status=$?
+    "${system[@]}" "${skipped[@]/#/--skip=}" || status=$?
     return "$status"
 }
 
@@ -59,6 +86,7 @@ case "${1:-}" in
                 grep -vxFf <(printf '%s\n' system compat linux_tunnels "${core_programs[@]}")
         )
         "${cargo_test[@]}" --no-run --lib --bin sim "${programs[@]/#/--test=}" --test system --test compat
+        [ "${TEST_SCOPE:-all}" = all ] || limit_to_ci_budget || status=$?
         if [ "$(id -u)" = 0 ]; then
             # The tests leave part of the CPU time unused. Unlike `&`, a pipeline lets
             # Ctrl-C stop both sides.

@@ -6,6 +6,11 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/komainu-ci
+          key: ci-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml', 'tests/golden/releases.txt') }}
+          restore-keys: ci-
       - run: bash .ci/run
   # The binary runs in Debian containers, so build it against a glibc that is no newer than theirs.
   service:
