@@ -18,6 +18,7 @@
 //! - [`verdict`]: the keywords of the verdict on a change.
 //! - [`vocabulary`]: the declarations of the configuration keywords.
 
+#![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod check_steps;

@@ -4,6 +4,8 @@
 //! their own. The driver (`cluster/driver`) and the simulator (`cluster/sim`) provide those.
 //! `ARCHITECTURE.md` traces a configuration change and a failover through the source files.
 
+#![forbid(unsafe_code)]
+
 pub mod config;
 pub mod consensus;
 pub mod director;

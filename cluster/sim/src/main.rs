@@ -8,6 +8,7 @@
 //! recover within a deadline. The runs in [`history`] add faults that make histories diverge, and
 //! those in `second_faults` check the service while faults last.
 
+#![forbid(unsafe_code)]
 #![cfg_attr(not(test), allow(dead_code, reason = "the scenarios in the tests use more of the world"))]
 
 mod all_active;

@@ -37,6 +37,8 @@
 //! expired. No other group can take the address until the leader proposes [`Change::Free`]. Moving
 //! an address therefore takes two applies, and two nodes never answer for it at once.
 
+#![forbid(unsafe_code)]
+
 mod active_backup;
 mod alerts;
 pub mod api;

@@ -21,6 +21,8 @@
 //! A [`reader::TomlSection`] is a table as the user wrote it, with line numbers. The results of
 //! [`node::NodeConfig::parse`] and [`document::parse`] have all defaults filled in.
 
+#![forbid(unsafe_code)]
+
 pub mod address;
 pub mod document;
 pub mod duration;

@@ -28,6 +28,8 @@
 //! HTML templates are in `templates/`, and static files are in `static/`. `htmx.min.js` is
 //! [htmx](https://htmx.org) 2.0.11, under the licence in the same directory.
 
+#![forbid(unsafe_code)]
+
 mod action;
 mod action_page;
 mod alerts;

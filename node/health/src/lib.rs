@@ -11,6 +11,8 @@
 //! | [`patterns`] | Validates, compiles and matches regular expressions. |
 //! | [`warnings`] | Derives warnings from the replicated results. |
 
+#![forbid(unsafe_code)]
+
 pub mod backend;
 mod busy;
 pub mod patterns;

@@ -18,6 +18,8 @@
 //! The report never quotes the arguments of a statement, apart from names, addresses and file
 //! names, because arguments may be passwords.
 
+#![forbid(unsafe_code)]
+
 mod haproxy;
 mod interface;
 pub mod invariants;

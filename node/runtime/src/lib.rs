@@ -29,6 +29,8 @@
 //! | [`uplinks`] | detects uplinks that the data path does not use |
 //! | [`networks`] | warns about group addresses that may be unreachable |
 
+#![forbid(unsafe_code)]
+
 pub mod aside;
 pub mod backend_dns;
 pub mod balancer;

@@ -1,5 +1,7 @@
 //! Presentation of cluster data: node names, the build version, and API responses as text and JSON.
 
+#![forbid(unsafe_code)]
+
 pub mod build;
 pub mod completion;
 pub mod failure_effect;

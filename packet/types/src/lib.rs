@@ -1,6 +1,8 @@
 //! The limits and defaults of the data path that the node configuration needs. They stand apart so
 //! that reading a configuration does not depend on the eBPF loader.
 
+#![forbid(unsafe_code)]
+
 use std::time::Duration;
 
 /// Maximum number of inside networks.
