@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use komainu_proto::admin::{FlowsRequest, Member, StatusResponse};
-use komainu_proto::domain::Mode;
+use komainu_proto::domain::{Mode, Role};
 
 use super::CliError;
 use super::args::ClientArgs;
@@ -36,7 +36,12 @@ impl Restart<'_> {
     ) -> Result<StatusResponse, CliError> {
         let Restart { node, output, before, timeout, drain } = self;
         let (started, own) = (Instant::now(), own_name(&before));
-        for group in before.groups.iter().filter(|g| g.owner.as_ref() == Some(&own)) {
+        // The only balancer has no peer to hand its groups to.
+        let groups = if only_balancer(&before).is_some() { &[] } else { before.groups.as_slice() };
+        if let Some(warning) = outage_warning(&before).filter(|_| only_balancer(&before) == Some(&own)) {
+            output.print_progress(&warning);
+        }
+        for group in groups.iter().filter(|g| g.owner.as_ref() == Some(&own)) {
             let moved = hand_over_group(client, &group.name, None, timeout).await?;
             output.print_progress(&format!(
                 "{}: {own} -> {} in {} ms",
@@ -45,7 +50,7 @@ impl Restart<'_> {
         }
         // An active/active group has nothing to hand over. Drain the node instead, so that new
         // connections go to other balancers until it is back.
-        let is_active_active = before.groups.iter().any(|group| group.active.contains(&own));
+        let is_active_active = groups.iter().any(|group| group.active.contains(&own));
         if is_active_active {
             set_node_drained(client, &own, true).await?;
             output.print_progress(&format!(
@@ -85,8 +90,25 @@ pub(super) fn restart_blockers(state: &StatusResponse) -> Vec<String> {
 }
 
 /// Returns whether the node is a current member. Earlier releases do not report `is_member`.
-pub(super) fn is_cluster_member(member: &Member) -> bool {
+fn is_cluster_member(member: &Member) -> bool {
     !member.pending && member.is_member != Some(false)
+}
+
+/// Returns the current members.
+pub(super) fn members(state: &StatusResponse) -> impl Iterator<Item = &Member> {
+    state.cluster.iter().flat_map(|cluster| &cluster.members).filter(|m| is_cluster_member(m))
+}
+
+/// Returns the name of the cluster's balancer, if it has exactly one.
+fn only_balancer(state: &StatusResponse) -> Option<&String> {
+    let mut balancers = members(state).filter(|m| m.role == Role::Balancer.to_wire());
+    balancers.next().filter(|_| balancers.next().is_none()).map(|m| &m.name)
+}
+
+/// Returns a warning if the restart of a balancer interrupts its VIPs, because there is no other one.
+pub(super) fn outage_warning(state: &StatusResponse) -> Option<String> {
+    let name = only_balancer(state).filter(|_| !state.groups.is_empty())?;
+    Some(format!("warning: {name} is the only balancer, so its VIPs are down while it restarts"))
 }
 
 /// Returns the reasons why no node should restart now, one sentence each.
@@ -101,7 +123,10 @@ pub(super) fn cluster_blockers(state: &StatusResponse) -> Vec<String> {
     if let Some(pending) = &cluster.pending_confirm {
         found.push(format!("revision {} is waiting for `komainu confirm`", pending.revision));
     }
-    for member in cluster.members.iter().filter(|m| is_cluster_member(m)) {
+    // One balancer with one witness votes alone, because two voters would both be needed.
+    let has_idle_witness = members(state).count() == 2 && only_balancer(state).is_some();
+    for member in members(state) {
+        let should_vote = !has_idle_witness || member.role == Role::Balancer.to_wire();
         // Avoid printing "node node 2". A node that has never sent a heartbeat has a placeholder
         // name such as "node 2".
         let number = format!("node {}", member.id);
@@ -110,7 +135,7 @@ pub(super) fn cluster_blockers(state: &StatusResponse) -> Vec<String> {
             found.push(format!("{node} is unreachable"));
         } else if !member.cannot_vote_reason.is_empty() {
             found.push(format!("{node} cannot vote, because {}", member.cannot_vote_reason));
-        } else if !member.voter {
+        } else if should_vote && !member.voter {
             found.push(format!("{node} has not caught up with the cluster, or does not vote yet"));
         } else if member.fit == Some(false) {
             found.push(format!("{node} is not eligible: {}", member.unfit_reason));
@@ -133,8 +158,7 @@ pub(super) fn cluster_blockers(state: &StatusResponse) -> Vec<String> {
 /// Returns a reason to wait if restarting `node` would leave HTTP services without
 /// a proxy. Returns `None` if the queried node does not report the state of the proxies.
 pub(super) fn check_other_proxy_running(state: &StatusResponse, node: &str) -> Option<String> {
-    let members = state.cluster.iter().flat_map(|cluster| &cluster.members).filter(|m| is_cluster_member(m));
-    let proxies = members.filter_map(|m| Some((m.name.as_str(), m.proxy_serves?)));
+    let proxies = members(state).filter_map(|m| Some((m.name.as_str(), m.proxy_serves?)));
     let (own, others): (Vec<_>, Vec<_>) = proxies.partition(|(name, _)| *name == node);
     // If this node's proxy is also down, restarting the node interrupts no traffic.
     let is_last = own.iter().any(|(_, serves)| *serves) && others.iter().all(|(_, serves)| !serves);

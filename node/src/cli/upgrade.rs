@@ -16,7 +16,7 @@ use super::connect::Client;
 use super::downgrade;
 use super::output::Output;
 use super::restart::{
-    Restart, check_other_proxy_running, cluster_blockers, is_cluster_member, restart_blockers,
+    Restart, check_other_proxy_running, cluster_blockers, members, outage_warning, restart_blockers,
 };
 use super::status;
 
@@ -50,9 +50,7 @@ struct UpgradeStep {
 
 impl UpgradePlan {
     fn from_status(state: &StatusResponse) -> UpgradePlan {
-        let members = state.cluster.iter().flat_map(|cluster| &cluster.members);
-        let mut nodes: Vec<UpgradeStep> =
-            members.filter(|m| is_cluster_member(m)).map(|m| build_upgrade_step(state, m)).collect();
+        let mut nodes: Vec<UpgradeStep> = members(state).map(|m| build_upgrade_step(state, m)).collect();
         // Upgrade standby balancers first. Each owner can then hand over to a node that has already
         // run the new version successfully. A rollback also remains possible.
         nodes.sort_by_key(|step| (step.role != Role::Balancer.as_str(), !step.owns.is_empty()));
@@ -129,7 +127,11 @@ fn upgrade_instruction(step: &UpgradeStep) -> String {
 /// # Errors
 /// The cluster is not ready for an upgrade.
 async fn show_upgrade_plan(client: &mut Client, output: &Output) -> Result<(), CliError> {
-    let mut plan = UpgradePlan::from_status(&status::fetch_cluster_status(client).await?);
+    let state = status::fetch_cluster_status(client).await?;
+    if let Some(warning) = outage_warning(&state) {
+        output.print_progress(&warning);
+    }
+    let mut plan = UpgradePlan::from_status(&state);
     plan.way_back_closed = downgrade::downgrade_blocker(client).await?;
     output.print_json_or_text(&plan, || plan.to_text())?;
     if plan.obstacles.is_empty() { Ok(()) } else { Err(CliError::Failed(plan.obstacles)) }
@@ -139,7 +141,7 @@ async fn show_upgrade_plan(client: &mut Client, output: &Output) -> Result<(), C
 /// cluster.
 ///
 /// # Errors
-/// Another node is unhealthy, no other balancer can take the groups, or the node does not rejoin in
+/// Another node is unhealthy, the other balancers cannot take the groups, or the node does not rejoin in
 /// time.
 pub async fn upgrade_local_node(
     node: &ClientArgs,

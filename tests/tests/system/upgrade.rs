@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, find_binary_under_test, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
-use komainu_lab::traffic::http::RequestLoop;
+use komainu_lab::topology::StandardTopology;
+use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, vip, with_tolerant_health_checks,
 };
@@ -125,4 +126,65 @@ fn upgrade_is_rejected_while_another_node_is_down() {
         assert!(refused.stderr.contains(&format!("node {standby} is unreachable")), "{refused:?}");
     }
     assert_eq!(bed.wait_for_owner(), owner);
+}
+
+/// Runs a command that waits for a restart of the daemon on `node`, and restarts that daemon. Returns
+/// the command's output.
+fn run_and_restart(bed: &mut TestBed, node: &str, args: &[&str]) -> String {
+    let log = bed.cluster.node_file_path(node).with_file_name(format!("{}.log", args[1]));
+    let mut command = Command::new(find_binary_under_test().unwrap());
+    command.args(args);
+    let running = bed.host(node).start_process("command", command, &log).unwrap();
+    let text = || std::fs::read_to_string(&log).unwrap_or_default();
+    let asks = || text().contains("restart it now").then_some(()).ok_or_else(text);
+    wait_for("the request to restart the daemon", CLUSTER_STATE_WAIT_TIMEOUT, asks).unwrap();
+    bed.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.start(node).unwrap();
+    let ended = running.wait(CLUSTER_STATE_WAIT_TIMEOUT);
+    assert!(ended.is_some_and(|status| status.success()), "{ended:?}: {}", text());
+    text()
+}
+
+/// Regression test: the witness has no vote here by design, which counted as not having caught up.
+#[test]
+fn one_balancer_with_a_witness_can_be_upgraded_renamed_and_renumbered() {
+    let topology = StandardTopology { balancer_count: 1, ..StandardTopology::default() };
+    let mut bed = TestBed::start(TestCpuDemand::Shared, topology, web_config_with_lenient_checks);
+    let votes_alone = |s: &Status| s.cluster.members.iter().all(|m| m.voter == (m.name == "lb1"));
+    let wait_until_ready = |bed: &TestBed| {
+        for node in ["lb1", "wit"] {
+            wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
+                let plan = bed.cluster.run_cli_on_node(node, &["upgrade", "--check"]).unwrap();
+                plan.status.success().then_some(()).ok_or(plan.stderr)
+            })
+            .unwrap();
+        }
+    };
+    for node in ["lb1", "wit"] {
+        bed.cluster
+            .wait_for_status(node, "lb1 to vote alone", CLUSTER_STATE_WAIT_TIMEOUT, votes_alone)
+            .unwrap();
+    }
+    for node in ["lb1", "wit"] {
+        wait_until_ready(&bed);
+        let socket = format!("unix:{}", bed.cluster.admin_socket_path(node).display());
+        let output = run_and_restart(&mut bed, node, &["upgrade", "--node", &socket]);
+        assert_eq!(output.contains("lb1 is the only balancer"), node == "lb1", "{output}");
+    }
+    let file = bed.cluster.node_file_path("lb1").display().to_string();
+    let address = format!("{}:17800", bed.cluster.cluster_address("lb1").ip());
+    for (change, value) in [("renumber", address.as_str()), ("rename", "east")] {
+        wait_until_ready(&bed);
+        run_and_restart(&mut bed, "lb1", &["node", change, value, "--config", &file]);
+    }
+    wait_for("the witness to know the new identity", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let list = bed.cluster.cli_expect_success("wit", &["node", "list", "--json"]).unwrap().stdout;
+        (list.contains("east") && list.contains(&address)).then_some(()).ok_or(list)
+    })
+    .unwrap();
+    wait_for("the VIP to serve", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let counts = send_requests(bed.client(), http_address(0), 3, RESPONSE_TIMEOUT);
+        (counts.failed == 0).then_some(()).ok_or(format!("{counts:?}"))
+    })
+    .unwrap();
 }

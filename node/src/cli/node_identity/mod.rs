@@ -12,7 +12,6 @@ use komainu_config::NodeConfig;
 use komainu_config::node::edit::NodeFileEditor;
 use komainu_config::node::is_node_name;
 use komainu_proto::admin::{ApplyRequest, Document, StatusResponse};
-use komainu_proto::domain::Role;
 use komainu_state::atomic_file::replace_file;
 use tokio::net::TcpSocket;
 
@@ -65,7 +64,7 @@ pub(super) async fn change_local_node(
     let is_running = crate::check::daemon_is_running(&config);
     if is_running {
         let mut client = Client::connect(&local).await?;
-        let mut before = status::fetch_cluster_status(&mut client).await?;
+        let before = status::fetch_cluster_status(&mut client).await?;
         check_cluster(&before, &config, &new)?;
         let old = config.cluster.as_ref().filter(|old| old.advertise.is_none()).map(|old| old.listen.ip());
         if let Some(ip) =
@@ -74,17 +73,6 @@ pub(super) async fn change_local_node(
             check_peers_reach(&before, &config, ip).await?;
         }
         let old_name = before.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
-        if before
-            .cluster
-            .iter()
-            .flat_map(|cluster| &cluster.members)
-            .filter(|m| m.role == Role::Balancer.to_wire())
-            .count()
-            == 1
-        {
-            // The only balancer has no peer to hand its groups to.
-            before.groups.clear();
-        }
         let restart = Restart { node: &local, output, before, timeout: REJOIN_TIMEOUT, drain: options.drain };
         restart.run(&mut client, &new.name, write_files).await?;
         rename_preferred_node(&Client::connect(&local).await?, output, &old_name, &new.name).await?;
