@@ -38,6 +38,8 @@ pub(super) enum Event {
     PeerUnreachable(NodeId),
     /// An operator forces this node into standalone mode.
     ForceStandalone(String, oneshot::Sender<Result<CommandOutcome, RequestError>>),
+    /// An operator prepares a downgrade, which the store's obsolete contents would prevent.
+    CompactStore,
     /// A probe of the service network completed.
     ProbeCompleted(ProbeResult),
     /// Another node's process has exited.

@@ -16,6 +16,7 @@ use komainu_state::{Change, Command, CommandOutcome, MAX_COMMAND_LEN, ProposalId
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use super::downgrade::DowngradeObstacle;
 use super::view::{ClusterView, QuorumKind};
 
 /// The total time for which a proposed change is retried. It is long enough for several failovers.
@@ -100,6 +101,8 @@ pub(crate) trait ClusterOperations: Send + Sync {
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<Bytes, QueryError>> + Send + '_>>;
     /// Forces this node into standalone mode.
     fn force_standalone(&self, who: &str, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>);
+    /// See [`ClusterHandle::prepare_downgrade`].
+    fn prepare_downgrade(&self, format: u8, log_index: u64) -> Result<(), DowngradeObstacle>;
     /// Returns a channel that signals whether the service network needs to be probed.
     fn watch_network_probe_needed(&self) -> watch::Receiver<bool>;
     /// Reports the result of a probe of the service network.
@@ -244,6 +247,16 @@ impl ClusterHandle {
                 Err(failure) => return Err(ProposeError::InvalidState(failure.to_string())),
             }
         }
+    }
+
+    /// Checks that a release with the replication format `format` can read this node's data directory,
+    /// once this node has applied the log entry `log_index`. Compacts the store if that is needed and
+    /// helps. The call blocks for up to a few seconds.
+    ///
+    /// # Errors
+    /// See [`DowngradeObstacle`].
+    pub fn prepare_downgrade(&self, format: u8, log_index: u64) -> Result<(), DowngradeObstacle> {
+        self.operations.prepare_downgrade(format, log_index)
     }
 
     /// Returns a channel that signals when a two-node cluster needs probes of the service network.
@@ -480,6 +493,10 @@ mod tests {
         }
 
         fn force_standalone(&self, _: &str, _: oneshot::Sender<Result<CommandOutcome, RequestError>>) {
+            unreachable!("not used by these tests")
+        }
+
+        fn prepare_downgrade(&self, _: u8, _: u64) -> Result<(), DowngradeObstacle> {
             unreachable!("not used by these tests")
         }
 

@@ -15,6 +15,7 @@ mod clock;
 pub mod connections;
 mod critical_threads;
 pub mod death_notice;
+mod downgrade;
 mod event;
 mod event_queue;
 mod handle;
@@ -46,6 +47,7 @@ mod wire;
 mod writer;
 
 pub use critical_threads::enable_realtime_scheduling;
+pub use downgrade::DowngradeObstacle;
 pub use handle::{ClusterHandle, ProposeError, QueryError};
 pub use settings::{BackupHeartbeatPath, ClusterNodeSettings, PairSettings, PeerQueryHandler, StartError};
 pub use stalls::StallStats;

@@ -229,6 +229,7 @@ impl RaftThread {
                     Err(failure) => _ = answer.send(Err(failure)),
                 }
             }
+            Event::CompactStore => self.raft_core.compact_store(now),
             Event::WriteCompleted(Ok(number)) => self.raft_core.handle_writes_persisted(number, now),
             Event::DiskTested(result) => {
                 self.raft_core.handle_disk_test_result(result.is_ok(), now);

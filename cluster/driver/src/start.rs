@@ -26,6 +26,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::client::{Client, MAX_REQUEST_LEN};
 use super::clock;
+use super::downgrade::{DowngradeObstacle, StoredData};
 use super::event::{Event, MAX_QUEUED_EVENTS};
 use super::event_queue::{EventSender, event_queue};
 use super::handle::{ClusterHandle, ClusterOperations, QueryError};
@@ -45,7 +46,7 @@ use super::waker::Waker;
 use super::wire::{self, PeerRequest};
 use super::writer::StoreWriter;
 use crate::priority_mutex::PriorityMutex;
-use crate::store::{self, Store};
+use crate::store::{self, SledStore, Store};
 
 /// How long in-flight responses may take to complete during a graceful shutdown.
 const GRACEFUL_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,14 +87,7 @@ pub fn start(
     for note in &notes {
         tracing::warn!("{note}");
     }
-    start_with_store_and_sockets(
-        settings,
-        data_path,
-        queries,
-        Box::new(opened.store),
-        notes,
-        (socket, listener),
-    )
+    start_with_store_and_sockets(settings, data_path, queries, opened.store, notes, (socket, listener))
 }
 
 fn quarantined_store_warning(aside: &store::QuarantinedStore) -> Warning {
@@ -108,7 +102,7 @@ fn start_with_store_and_sockets(
     settings: ClusterNodeSettings,
     data_path: Option<SharedDataPath>,
     queries: Arc<dyn PeerQueryHandler>,
-    mut store: Box<dyn Store>,
+    mut store: SledStore,
     notes: Vec<Warning>,
     (socket, listener): (UdpSocket, std::net::TcpListener),
 ) -> Result<ClusterHandle, StartError> {
@@ -194,8 +188,10 @@ fn start_with_store_and_sockets(
         Some(memory) => Some((memory, MessageCipher::new(&settings.cluster_secret)?)),
         None => None,
     };
-    let writer =
-        StoreWriter::start(store, events.clone()).map_err(system("failed to start the store thread"))?;
+    let stored_data =
+        StoredData { data_dir: settings.data_dir.clone(), store_format: store.required_format() };
+    let writer = StoreWriter::start(Box::new(store), events.clone())
+        .map_err(system("failed to start the store thread"))?;
     let last_good_state_writer = LastGoodStateWriter::start(settings.data_dir.clone())
         .map_err(system("failed to start the thread that saves the state"))?;
     let runtime_alive_at = Arc::new(AtomicU64::new(clock::monotonic_now().0));
@@ -274,6 +270,7 @@ fn start_with_store_and_sockets(
         cluster_view_receiver: view_receiver.clone(),
         network_probe_needed: probe_needed,
         view_builder,
+        stored_data,
         runtime,
         threads: tokio::sync::Mutex::new(Some(threads)),
     };
@@ -328,6 +325,7 @@ struct RunningCluster {
     cluster_view_receiver: watch::Receiver<Arc<ClusterView>>,
     network_probe_needed: watch::Receiver<bool>,
     view_builder: ClusterViewBuilder,
+    stored_data: StoredData,
     runtime: Handle,
     threads: tokio::sync::Mutex<Option<Threads>>,
 }
@@ -357,6 +355,10 @@ impl ClusterOperations for RunningCluster {
         {
             let _ = answer.send(Err(RequestError::Busy));
         }
+    }
+
+    fn prepare_downgrade(&self, format: u8, log_index: u64) -> Result<(), DowngradeObstacle> {
+        self.stored_data.prepare_downgrade(format, log_index, &self.cluster_view_receiver, &self.event_sender)
     }
 
     fn watch_network_probe_needed(&self) -> watch::Receiver<bool> {

@@ -10,6 +10,10 @@ use std::fmt;
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
 
+use crate::formats::FIRST_REPLICATION_FORMAT;
+
+/// The replication format of the first release that reads a key file with several secrets.
+const FIRST_FORMAT_WITH_ROTATION: u8 = 9;
 /// The length of a secret in bytes.
 pub const SECRET_LEN: usize = 32;
 /// The maximum number of secrets in a key file. It allows a monthly rotation for 40 years.
@@ -118,6 +122,11 @@ impl Keyring {
     /// Returns all secrets, starting with the current one.
     pub fn all_secrets(&self) -> impl Iterator<Item = &Secret> {
         self.message_secrets().chain(&self.retired)
+    }
+
+    /// Returns the replication format of the first release that can read this key file.
+    pub fn required_format(&self) -> u8 {
+        if self.all_secrets().count() > 1 { FIRST_FORMAT_WITH_ROTATION } else { FIRST_REPLICATION_FORMAT }
     }
 
     /// Returns whether more than one secret admits a node.

@@ -52,6 +52,7 @@ mod certificates;
 mod change;
 mod differences;
 mod document;
+mod downgrade;
 pub mod encryption;
 mod event_log;
 mod events;

@@ -38,6 +38,19 @@ pub fn has_last_good_state(data_dir: &Path) -> bool {
     data_dir.join(LAST_GOOD_FILE_NAME).exists()
 }
 
+/// Returns the replication format of the last good state, or 0 if it is missing or damaged.
+pub fn last_good_state_format(data_dir: &Path) -> u8 {
+    read_format(&data_dir.join(LAST_GOOD_FILE_NAME)).unwrap_or_default()
+}
+
+/// Returns the newest replication format among the unmerged states, or 0 if there are none.
+pub fn unmerged_states_format(data_dir: &Path) -> u8 {
+    unmerged_paths(&data_dir.join(UNMERGED_DIR_NAME))
+        .filter_map(|p| read_format(&p))
+        .max()
+        .unwrap_or_default()
+}
+
 /// Returns the last good state, and whether its file exists but is unreadable.
 pub(super) fn read_last_good_state(data_dir: &Path) -> (Option<StateCopy>, bool) {
     let path = data_dir.join(LAST_GOOD_FILE_NAME);
@@ -57,9 +70,7 @@ impl UnmergedFiles {
     /// Reads the unmerged states in `data_dir`, in the order of their log indexes.
     pub(super) fn open(data_dir: &Path) -> (UnmergedFiles, Vec<StateCopy>) {
         let dir = data_dir.join(UNMERGED_DIR_NAME);
-        let paths = fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut copies: Vec<StateCopy> =
-            paths.filter(|p| p.extension().is_none()).filter_map(|p| read_copy(&p)).collect();
+        let mut copies: Vec<StateCopy> = unmerged_paths(&dir).filter_map(|p| read_copy(&p)).collect();
         copies.sort_by_key(|copy| copy.state.index);
         (UnmergedFiles { dir, names: copies.iter().map(file_name).collect() }, copies)
     }
@@ -87,6 +98,12 @@ impl UnmergedFiles {
     }
 }
 
+/// Returns the complete files in the directory of the unmerged states.
+fn unmerged_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_none())
+}
+
 fn file_name(copy: &StateCopy) -> String {
     format!("{:016x}", copy.state.lineage.newest_change().map_or(0, |id| id.0))
 }
@@ -107,6 +124,10 @@ fn write_copy(dir: &Path, name: &str, copy: &StateCopy) -> io::Result<()> {
     written?;
     fs::rename(&temporary, &path)?;
     File::open(dir)?.sync_all()
+}
+
+fn read_format(path: &Path) -> Option<u8> {
+    SnapshotData::format_version(record::verify_checksum(CHECKSUM_KEY, &fs::read(path).ok()?).ok()?)
 }
 
 fn read_copy(path: &Path) -> Option<StateCopy> {

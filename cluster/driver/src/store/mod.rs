@@ -16,6 +16,8 @@ mod tests;
 pub use komainu_protocol::store::{MemoryStore, Store, StoreError};
 pub use komainu_state::store_creator::creator_node_id;
 
-pub use self::copies::{has_last_good_state, save_last_good_state};
+pub use self::copies::{
+    has_last_good_state, last_good_state_format, save_last_good_state, unmerged_states_format,
+};
 pub use self::release::reject_newer_format;
 pub use self::sled::{OpenedStore, QuarantinedStore, SledStore, open};

@@ -6,10 +6,25 @@ use std::path::Path;
 use komainu_protocol::raft::{RestoredStore, SnapshotData};
 use komainu_protocol::store::StoreError;
 use komainu_state::formats;
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::{Entry, EntryType, Snapshot};
 
 /// Name of the file that records which release last used the store.
 const RELEASE_FILE_NAME: &str = "release";
+
+/// Returns the replication format of the command in a log entry, or 0 if it has no command.
+pub(super) fn entry_format(entry: &Entry) -> u8 {
+    let command = match entry.get_entry_type() {
+        EntryType::EntryNormal => &entry.data,
+        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => &entry.context,
+    };
+    command.first().copied().unwrap_or_default()
+}
+
+/// Returns the newest replication format in a snapshot and log entries, or 0 if they are empty.
+pub(super) fn newest_format(snapshot: Option<&Snapshot>, entries: &[Entry]) -> u8 {
+    let state = snapshot.and_then(|snapshot| SnapshotData::format_version(&snapshot.data));
+    entries.iter().map(entry_format).chain(state).max().unwrap_or_default()
+}
 
 /// Checks that this release can read the store's format. The check runs before anything modifies
 /// the store. On success, records this release as the store's last user.
@@ -17,18 +32,7 @@ const RELEASE_FILE_NAME: &str = "release";
 /// # Errors
 /// Returns [`StoreError::NewerFormat`] if this release cannot read the store.
 pub fn reject_newer_format(data_dir: &Path, restored: &RestoredStore) -> Result<(), StoreError> {
-    let command = |entry: &Entry| match entry.get_entry_type() {
-        EntryType::EntryNormal => entry.data.first().copied(),
-        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => entry.context.first().copied(),
-    };
-    let state = SnapshotData::format_version(&restored.snapshot.data);
-    let newest = restored
-        .entries
-        .iter()
-        .filter_map(command)
-        .chain(state)
-        .max()
-        .unwrap_or(formats::FIRST_REPLICATION_FORMAT);
+    let newest = newest_format(Some(&restored.snapshot), &restored.entries);
     if newest > formats::NEWEST_REPLICATION_FORMAT {
         let by = last_release_that_used_store(data_dir).unwrap_or_else(|| "a newer release".to_owned());
         return Err(StoreError::NewerFormat { path: data_dir.to_owned(), format: newest, by });

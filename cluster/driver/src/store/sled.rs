@@ -39,12 +39,14 @@
 //! That file is not synced, which would double the cost of a vote, but it reaches the disk within
 //! seconds. A log that ends before the number in the file has lost data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use komainu_protocol::raft::{RaftId, RestoredStore, StateCopies, StateCopy, StoreWrite};
@@ -60,6 +62,7 @@ use super::record::{
     self, ENTRY_KEY_PREFIX, HARD_STATE_KEY, RAFT_ID_KEY, RETIRED_RAFT_ID_KEY, SNAPSHOT_KEY,
     WRITE_SEQUENCE_KEY,
 };
+use super::release::{entry_format, newest_format};
 use super::reserve::DiskReserve;
 
 /// Size of sled's page cache in bytes. Nothing is read after startup, so the cache only needs to
@@ -81,11 +84,14 @@ pub struct SledStore {
     db: sled::Db,
     /// sled's log file. This store calls fsync on the file because sled does not.
     db_file: File,
-    /// One pair for each stored Raft log entry: its log index and its number of database records.
-    /// The log indexes are consecutive.
-    fragment_count_by_log_index: std::collections::VecDeque<(u64, u32)>,
+    /// The stored Raft log entries. Their log indexes are consecutive.
+    stored_entries: VecDeque<StoredEntry>,
     /// Number of the current snapshot file, or 0 before the first snapshot.
     snapshot_file_number: u64,
+    /// The replication format of the current snapshot, or 0 before the first snapshot.
+    snapshot_format: u8,
+    /// See [`SledStore::required_format`].
+    required_format: Arc<AtomicU8>,
     fsynced_sled_blob_files: BTreeSet<std::ffi::OsString>,
     restored_state: Option<RestoredStore>,
     unmerged_files: UnmergedFiles,
@@ -98,6 +104,14 @@ pub struct SledStore {
     disk_reserve: DiskReserve,
     /// The lock on the data directory, held until the store is closed.
     _lock: Flock<File>,
+}
+
+/// What the store remembers about a Raft log entry on disk.
+struct StoredEntry {
+    index: u64,
+    /// The number of database records.
+    pieces: u32,
+    format: u8,
 }
 
 /// The result of [`open`].
@@ -191,7 +205,7 @@ struct VerifiedSledDatabase {
     store_dir: PathBuf,
     db: sled::Db,
     db_file: File,
-    fragment_count_by_log_index: std::collections::VecDeque<(u64, u32)>,
+    stored_entries: VecDeque<StoredEntry>,
     snapshot_file_number: u64,
     last_write_seq: u64,
     last_write_seq_file: File,
@@ -204,7 +218,7 @@ impl VerifiedSledDatabase {
             store_dir: dir,
             db,
             db_file,
-            fragment_count_by_log_index: pieces,
+            stored_entries,
             snapshot_file_number: snapshot_number,
             last_write_seq: sequence,
             last_write_seq_file: written,
@@ -218,7 +232,10 @@ impl VerifiedSledDatabase {
         let disk_reserve = DiskReserve::open(data_dir);
         disk_reserve.refill();
         let (unmerged_files, restored_unmerged_states) = UnmergedFiles::open(data_dir);
-        SledStore {
+        let snapshot_format = newest_format(restored.as_ref().map(|r| &r.snapshot), &[]);
+        let store = SledStore {
+            snapshot_format,
+            required_format: Arc::default(),
             disk_reserve,
             unmerged_files,
             restored_unmerged_states,
@@ -226,7 +243,7 @@ impl VerifiedSledDatabase {
             data_dir: data_dir.to_owned(),
             db,
             db_file,
-            fragment_count_by_log_index: pieces,
+            stored_entries,
             snapshot_file_number: snapshot_number,
             fsynced_sled_blob_files: BTreeSet::new(),
             restored_state: restored,
@@ -234,7 +251,9 @@ impl VerifiedSledDatabase {
             last_write_seq_file: written,
             write_error: None,
             _lock: lock,
-        }
+        };
+        store.publish_required_format();
+        store
     }
 }
 
@@ -291,7 +310,7 @@ fn open_and_verify_store_components(data_dir: &Path, dir: &Path) -> Result<Verif
         store_dir: dir.to_owned(),
         db,
         db_file,
-        fragment_count_by_log_index: Default::default(),
+        stored_entries: Default::default(),
         snapshot_file_number: 0,
         last_write_seq: 0,
         last_write_seq_file: written,
@@ -436,7 +455,11 @@ impl VerifiedSledDatabase {
                     entry.index, entry.term
                 ));
             }
-            self.fragment_count_by_log_index.push_back((index, next_piece));
+            self.stored_entries.push_back(StoredEntry {
+                index,
+                pieces: next_piece,
+                format: entry_format(&entry),
+            });
             entries.push(entry);
             bytes.clear();
             next_piece = 0;
@@ -489,6 +512,9 @@ impl Store for SledStore {
     }
 
     fn write(&mut self, write: &StoreWrite) -> Result<(), StoreError> {
+        // Even a failed write may leave its data on disk.
+        self.required_format
+            .fetch_max(newest_format(write.snapshot.as_ref(), &write.entries), Ordering::AcqRel);
         if let Some(reason) = &self.write_error {
             return Err(StoreError::EarlierWriteFailed(reason.clone()));
         }
@@ -516,6 +542,17 @@ impl Store for SledStore {
 }
 
 impl SledStore {
+    /// Returns the replication format that a release needs to open this store, which is the newest
+    /// one in its snapshot and log. The value follows all later writes.
+    pub fn required_format(&self) -> Arc<AtomicU8> {
+        self.required_format.clone()
+    }
+
+    fn publish_required_format(&self) {
+        let format = self.stored_entries.iter().map(|entry| entry.format).fold(self.snapshot_format, u8::max);
+        self.required_format.store(format, Ordering::Release);
+    }
+
     fn try_write(&mut self, write: &StoreWrite) -> Result<(), StoreError> {
         let data_dir = self.data_dir.clone();
         let mut batch = sled::Batch::default();
@@ -555,19 +592,19 @@ impl SledStore {
             if write.reset_log || write.erase_store { u64::MAX } else { write.delete_log_through_index + 1 };
         let keep_below = write.entries.first().map_or(u64::MAX, |e| e.index);
         let is_kept = |index: u64| index >= keep_from && index < keep_below;
-        for &(index, pieces) in self.fragment_count_by_log_index.iter().filter(|(index, _)| !is_kept(*index))
-        {
+        for &StoredEntry { index, pieces, .. } in self.stored_entries.iter().filter(|e| !is_kept(e.index)) {
             for piece in 0..pieces {
                 batch.remove(&record::entry_key(index, piece));
             }
         }
-        self.fragment_count_by_log_index.retain(|&(index, _)| is_kept(index));
+        self.stored_entries.retain(|entry| is_kept(entry.index));
         for entry in &write.entries {
             let pieces = record::split_log_entry(entry);
             for (piece, payload) in (0u32..).zip(&pieces) {
                 put(&mut batch, &record::entry_key(entry.index, piece), payload);
             }
-            self.fragment_count_by_log_index.push_back((entry.index, pieces.len() as u32));
+            let (pieces, format) = (pieces.len() as u32, entry_format(entry));
+            self.stored_entries.push_back(StoredEntry { index: entry.index, pieces, format });
         }
         self.last_write_seq += 1;
         put(&mut batch, WRITE_SEQUENCE_KEY, &self.last_write_seq.to_be_bytes());
@@ -588,6 +625,10 @@ impl SledStore {
             // Delete the previous snapshot file, because nothing on disk refers to it any more.
             let _ = fs::remove_file(snapshot_path(&self.store_dir, self.snapshot_file_number - 1));
         }
+        if write.snapshot.is_some() || write.erase_store {
+            self.snapshot_format = newest_format(write.snapshot.as_ref(), &[]);
+        }
+        self.publish_required_format();
         Ok(())
     }
 

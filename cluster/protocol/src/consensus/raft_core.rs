@@ -474,6 +474,15 @@ impl RaftStateMachine {
         Ok(CommandOutcome { index, revision, changed: true, ..CommandOutcome::default() })
     }
 
+    /// Replaces the snapshot, all applied log entries and the last good state with the applied state.
+    /// The files then need no newer format than that state does.
+    pub fn compact_store(&mut self, now: ClockReading) {
+        self.replica.now = now;
+        self.replica.is_compaction_requested = true;
+        self.replica.state_copies.request_refresh();
+        self.run_until_idle();
+    }
+
     /// Returns the next action for the Raft thread to execute.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.replica.outputs.pop_front()

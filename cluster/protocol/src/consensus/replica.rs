@@ -82,6 +82,8 @@ pub(super) struct Replica {
     snapshot_revision: u64,
     /// Whether the log has a command that concerns a merge. Release 0.7.0 cannot read it.
     pub(super) log_has_merge: bool,
+    /// Whether a new snapshot must replace the stored one and all applied entries, for a downgrade.
+    pub(super) is_compaction_requested: bool,
     /// The highest replication format among the applied snapshot and commands. Every member can read it.
     pub(super) highest_applied_format: u8,
     /// The index of the last Raft log entry that was restored from disk at startup. Restored
@@ -151,6 +153,7 @@ impl Replica {
             state_copies,
             snapshot_revision: data.cluster_state.revision,
             log_has_merge: false,
+            is_compaction_requested: false,
             highest_applied_format,
             applied_state: Arc::new(data.cluster_state),
             conf_state: conf,
@@ -422,8 +425,8 @@ impl Replica {
         }));
     }
 
-    /// Takes a snapshot and truncates the log when the log has grown long, or when its records of
-    /// busy backends are obsolete.
+    /// Takes a snapshot and truncates the log when the log has grown long, when its records of
+    /// busy backends are obsolete, or on request.
     pub(super) fn compact_log(&mut self) {
         let (index, now) = (self.raft.raft.raft_log.applied, self.now.monotonic);
         if self.cluster_id == 0 || index != self.applied_state.index {
@@ -434,7 +437,9 @@ impl Replica {
         // After a downgrade, release 0.7.0 would give other numbers to these revisions.
         let has_skipped_revisions = self.applied_state.revision != self.snapshot_revision
             && self.applied_state.solo.as_ref().is_some_and(|solo| solo.skips_revisions);
-        let is_due = log.needs_compaction(index)
+        let is_requested = std::mem::take(&mut self.is_compaction_requested);
+        let is_due = is_requested
+            || log.needs_compaction(index)
             || has_new_entries && (has_skipped_revisions || self.log_has_merge)
             || has_new_entries && self.busy_records.is_removal_due(&self.applied_state, now);
         if !is_due {
@@ -442,7 +447,7 @@ impl Replica {
         }
         self.snapshot_revision = self.applied_state.revision;
         let keep_recent_entries =
-            !std::mem::take(&mut self.log_has_merge) && !self.busy_records.are_present();
+            !std::mem::take(&mut self.log_has_merge) && !self.busy_records.are_present() && !is_requested;
         if self.busy_records.are_present() {
             self.busy_records.record_compaction(&self.applied_state, now);
             self.outputs.push_back(Output::StateChanged);

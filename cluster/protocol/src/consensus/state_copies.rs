@@ -31,6 +31,8 @@ pub(super) struct LocalStateCopies {
     last_good: Option<StateCopy>,
     /// If set, `last_good` is saved as soon as this write is on disk.
     save_last_good_after_write: Option<u64>,
+    /// Whether `last_good` must be saved again, even if no administrator has changed anything.
+    is_refresh_requested: bool,
     unmerged: Vec<StateCopy>,
     has_damaged_store: bool,
     /// The applied state with which the copies were last compared.
@@ -55,6 +57,11 @@ impl LocalStateCopies {
     /// has no copy, and `None` if it never had one.
     pub(super) fn best_index(&self) -> Option<u64> {
         self.best().map(|copy| copy.state.index).or(self.has_damaged_store.then_some(0))
+    }
+
+    /// Lets the next [`update`] replace the last good state with the applied state.
+    pub(super) fn request_refresh(&mut self) {
+        (self.is_refresh_requested, self.compared_state) = (true, Arc::default());
     }
 
     /// Keeps the state of a store that this node no longer uses.
@@ -135,7 +142,10 @@ pub(super) fn update(replica: &mut Replica) {
             let write = StoreWrite { seq, unmerged_states, must_fsync: true, ..StoreWrite::default() };
             replica.outputs.push_back(Output::Persist(write));
         }
-        if !is_catching_up && copies.last_good.as_ref().is_none_or(|old| is_outdated(&old.state, state)) {
+        if !is_catching_up
+            && (std::mem::take(&mut copies.is_refresh_requested)
+                || copies.last_good.as_ref().is_none_or(|old| is_outdated(&old.state, state)))
+        {
             copies.last_good = Some(StateCopy { cluster_id: replica.cluster_id, state: state.clone() });
             // The previous file may be overwritten only after it is on disk as an unmerged state.
             copies.save_last_good_after_write = Some(replica.pending_writes.last_submitted_seq);
