@@ -13,9 +13,11 @@ use std::time::Duration;
 
 use clap::CommandFactory;
 use komainu_config::document;
+use komainu_config::node::edit::FIRST_FORMAT_OF_KEYS;
 use komainu_config::node::{LaneChoice, LogFormat, NodeConfig, Pair};
 use komainu_proto::admin as wire;
 use komainu_proto::domain::{AdminState, CheckType, DeadBackend, Scheduler, UdpFlows};
+use komainu_state::formats::NEWEST_REPLICATION_FORMAT;
 use komainu_view::json;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -172,9 +174,32 @@ fn every_key_of_a_cluster_document_is_read() {
 }
 
 /// Other tests check that `docs/configuration.md` matches the parsers of both files.
+fn read_configuration_reference() -> String {
+    std::fs::read_to_string(golden_dir().join("../../docs/configuration.md")).unwrap()
+}
+
 #[test]
 fn released_node_and_cluster_configuration_keys_still_exist() {
-    let page = std::fs::read_to_string(golden_dir().join("../../docs/configuration.md")).unwrap();
+    assert_released_entries_kept("keys.txt", documented_keys(&read_configuration_reference()));
+}
+
+/// Otherwise `komainu upgrade --check` would miss a key that the previous release rejects.
+#[test]
+fn new_keys_of_the_node_file_are_known_to_the_downgrade_check() {
+    let page = read_configuration_reference();
+    let released = std::fs::read_to_string(golden_dir().join("surface/keys.txt")).unwrap();
+    let keys = documented_keys(page.split_once("\n## Cluster configuration").unwrap().0);
+    assert!(keys.contains("[cluster] listen"), "{keys:?}");
+    for key in keys.iter().filter(|key| released.lines().all(|line| line != *key)) {
+        let is_listed = FIRST_FORMAT_OF_KEYS.iter().any(|(path, format)| {
+            *format == NEWEST_REPLICATION_FORMAT && path.rsplit('.').next() == key.rsplit(' ').next()
+        });
+        assert!(is_listed, "add {key} to FIRST_FORMAT_OF_KEYS");
+    }
+}
+
+/// Returns each key in a part of the reference, after the name of its table.
+fn documented_keys(page: &str) -> BTreeSet<String> {
     let (mut table, mut lines) = ("", BTreeSet::new());
     for line in page.lines() {
         if line.starts_with('#') {
@@ -186,7 +211,7 @@ fn released_node_and_cluster_configuration_keys_still_exist() {
             lines.extend(cell.split('`').skip(1).step_by(2).map(|key| format!("{table} {key}")));
         }
     }
-    assert_released_entries_kept("keys.txt", lines);
+    lines
 }
 
 /// Compares the current value `is` with the released value `was`, and collects the JSON paths that

@@ -94,16 +94,6 @@ impl Command {
         Some(place.split_once('.').map_or(place, |(_, inner)| inner).to_owned())
     }
 
-    /// Checks whether the previous release supports `document`. Returns the path of the first
-    /// unsupported setting.
-    pub fn find_setting_needing_newer_release(document: Document) -> Option<String> {
-        let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
-        Command::first_unsupported_setting(
-            &Command::from_leader(0, change).encode(),
-            formats::NEWEST_REPLICATION_FORMAT - 1,
-        )
-    }
-
     /// Decodes the payload of a log entry.
     ///
     /// # Errors

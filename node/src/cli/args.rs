@@ -213,7 +213,7 @@ pub enum Command {
             the next node to upgrade. The command fails while another node is unreachable."
     )]
     Upgrade {
-        /// Only show the upgrade order, and whether the upgrade can start
+        /// Only show the upgrade order, whether the upgrade can start, and whether a downgrade is possible
         #[arg(long)]
         check: bool,
         /// Maximum time to wait for the node to rejoin

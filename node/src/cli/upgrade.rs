@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::CliError;
 use super::args::ClientArgs;
 use super::connect::Client;
-use super::downgrade;
+use super::downgrade::{DowngradeReport, check_downgrade, is_later_release};
 use super::output::Output;
 use super::restart::{
     Restart, check_other_proxy_running, cluster_blockers, members, outage_warning, restart_blockers,
@@ -31,9 +31,9 @@ struct UpgradePlan {
     nodes: Vec<UpgradeStep>,
     /// The reasons why no node should be upgraded now, one sentence each.
     obstacles: Vec<String>,
-    /// The reason why a downgrade to the previous release is impossible. `None` if the
-    /// configuration and its history allow a downgrade.
-    way_back_closed: Option<String>,
+    /// Whether a downgrade is possible. Only `--check` finds that out.
+    #[serde(flatten)]
+    downgrade: Option<DowngradeReport>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -59,7 +59,7 @@ impl UpgradePlan {
             build: build::build_id(),
             nodes,
             obstacles: cluster_blockers(state),
-            way_back_closed: None,
+            downgrade: None,
         };
         plan.obstacles.extend(plan.next_step().and_then(|next| check_other_proxy_running(state, &next.node)));
         plan
@@ -95,8 +95,8 @@ impl UpgradePlan {
             }
             Some(step) => format!("next: {}\n", upgrade_instruction(step)),
         };
-        let closed = self.way_back_closed.iter().map(|why| format!("downgrade is not possible: {why}\n"));
-        format!("{table}\n{next}{}", closed.collect::<String>())
+        let downgrade = self.downgrade.as_ref().map(|report| report.to_text() + "\n");
+        format!("{table}\n{next}{}", downgrade.unwrap_or_default())
     }
 }
 
@@ -122,7 +122,7 @@ fn upgrade_instruction(step: &UpgradeStep) -> String {
     format!("on {}, install komainu {VERSION}, then run `sudo komainu upgrade`", step.node)
 }
 
-/// Prints the upgrade order, and whether the upgrade can start.
+/// Prints the upgrade order, whether the upgrade can start, and whether a downgrade is possible.
 ///
 /// # Errors
 /// The cluster is not ready for an upgrade.
@@ -132,7 +132,7 @@ async fn show_upgrade_plan(client: &mut Client, output: &Output) -> Result<(), C
         output.print_progress(&warning);
     }
     let mut plan = UpgradePlan::from_status(&state);
-    plan.way_back_closed = downgrade::downgrade_blocker(client).await?;
+    plan.downgrade = Some(check_downgrade(client, &state).await?);
     output.print_json_or_text(&plan, || plan.to_text())?;
     if plan.obstacles.is_empty() { Ok(()) } else { Err(CliError::Failed(plan.obstacles)) }
 }
@@ -163,6 +163,13 @@ pub async fn upgrade_local_node(
             "the upgrade was not started, because another node must be able to take over. Fix these problems \
              first".to_owned();
         return Err(CliError::Failed(found.into_iter().chain([advice]).collect()));
+    }
+    if before.node.as_ref().is_some_and(|node| is_later_release(&node.version)) {
+        let report = check_downgrade(&client, &before).await?;
+        if !report.is_possible() {
+            let advice = format!("{own} was not restarted, because komainu {VERSION} might not start");
+            return Err(CliError::Failed(vec![report.to_text(), advice]));
+        }
     }
     let after = Restart { node, output, before, timeout, drain }.run(&mut client, &own, || Ok(())).await?;
     let seconds = started.elapsed().as_secs_f32();

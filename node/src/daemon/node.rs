@@ -138,6 +138,7 @@ impl Node {
             cluster_secret,
             secret_rotation: Arc::new(Participant::new(secret, secret_file)),
             data_dir: config.data_dir.clone(),
+            node_file: config.config_file_path.clone(),
             node_addresses: Arc::default(),
             join_invitations: invitations,
             warning_source,

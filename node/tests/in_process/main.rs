@@ -4,6 +4,7 @@
 
 mod api;
 mod commands;
+mod downgrade;
 mod edits;
 mod grpc;
 mod invalid_config;

@@ -136,6 +136,14 @@ impl TestCluster {
         }
     }
 
+    pub fn node_file(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("lb{id}.toml"))
+    }
+
+    pub fn data_dir(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("lb{id}/data"))
+    }
+
     /// Starts the node `lb{id}`. Node 3 is a witness, and the others have a data path.
     pub async fn start_node(&self, id: u64, more: &str) -> Node {
         let role = if id == 3 { Role::Witness } else { Role::Balancer };
@@ -146,6 +154,7 @@ impl TestCluster {
             dir.display()
         );
         let config: NodeConfig = text.parse().unwrap();
+        std::fs::write(self.node_file(id), text).unwrap();
         let own = self.addresses[id as usize - 1];
         let peers = (1..).map(NodeId).zip(&self.addresses).filter(|(peer, _)| peer.0 != id);
         let settings = ClusterNodeSettings {
@@ -153,7 +162,7 @@ impl TestCluster {
             listen_address: own,
             peers: peers.map(|(id, &address)| Peer { id, address }).collect(),
             cluster_secret: ClusterKey::from_bytes([7; 32]),
-            data_dir: dir.join("data"),
+            data_dir: self.data_dir(id),
             // The timing is generous, because concurrent builds delay threads.
             timing: Timing {
                 heartbeat_interval: Duration::from_millis(30),
@@ -189,6 +198,7 @@ impl TestCluster {
                 None,
             )),
             data_dir: dir.clone(),
+            node_file: self.node_file(id),
             node_addresses: Arc::default(),
             join_invitations: Invitations::new(config.clone()),
             warning_source: Arc::new(|_| {

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_tests::{
@@ -105,6 +105,39 @@ fn upgrades_and_failovers_work_with_every_older_release() {
         upgrade_and_downgrade(old.clone());
         kill_each_owner_in_turn(old);
     }
+}
+
+#[test]
+fn downgrade_check_reports_a_mixed_cluster_and_its_result_holds() {
+    let old = release_binaries_newest_first().next().unwrap();
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
+    let restart = |bed: &mut TestBed, node: &str, binary: Option<PathBuf>| {
+        bed.cluster.terminate(node, SHUTDOWN_TIMEOUT).unwrap();
+        bed.cluster.set_node_binary(node, binary);
+        bed.cluster.start(node).unwrap();
+        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    };
+    let wait_for_report = |bed: &TestBed, node: &str, expected: &str| {
+        wait_for(expected, CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let plan = bed.cluster.run_cli_on_node(node, &["upgrade", "--check"]).unwrap();
+            plan.stdout.contains(expected).then_some(()).ok_or(format!("{plan:?}"))
+        })
+        .unwrap();
+    };
+    for node in ["lb2", "wit"] {
+        bed.cluster.set_node_binary(node, Some(old.clone()));
+    }
+    bed.form_cluster(standard_web_cluster_config);
+    wait_for_report(&bed, "lb1", "downgrade is possible");
+    bed.cluster.terminate("wit", SHUTDOWN_TIMEOUT).unwrap();
+    wait_for_report(&bed, "lb1", "downgrade was not checked: wit is unreachable");
+    bed.cluster.start("wit").unwrap();
+    wait_for_report(&bed, "lb1", "downgrade is possible");
+    restart(&mut bed, "lb1", Some(old));
+    wait_for_report(&bed, "lb1", "downgrade is possible");
+    restart(&mut bed, "wit", None);
+    wait_for_report(&bed, "lb1", "downgrade was not checked: the queried node's release cannot check wit");
+    wait_for_report(&bed, "wit", "downgrade is possible");
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     // `upgrade --check` warns about a downgrade only if the configuration uses a setting that the
     // previous release cannot read. That release can read certificate revocations and every setting,
     // of which `fail_open` is one of the newest.
-    assert!(!plan.contains("downgrade is not possible"), "{plan}");
+    assert!(plan.contains("downgrade is possible"), "{plan}");
     let check_plan = |bed: &TestBed| {
         wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let plan = bed.cluster.run_cli_on_node("lb1", &["upgrade", "--check"]).unwrap();
@@ -49,7 +49,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     for text in [document.replacen("[[group]]\n", group, 1), document.replace("fail_open = true", "")] {
         bed.cluster.try_apply_config("lb1", &text).unwrap().require_success("apply").unwrap();
         let plan = check_plan(&bed);
-        assert!(!plan.contains("downgrade is not possible"), "{plan}");
+        assert!(plan.contains("downgrade is possible"), "{plan}");
     }
     bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
@@ -125,6 +125,14 @@ fn upgrade_is_rejected_while_another_node_is_down() {
         assert_eq!(refused.status.code(), Some(1), "{refused:?}");
         assert!(refused.stderr.contains(&format!("node {standby} is unreachable")), "{refused:?}");
     }
+    // Nobody knows what the store of an unreachable node holds.
+    let plan = bed.cluster.run_cli_on_node(&owner, &["upgrade", "--check", "--json"]).unwrap().stdout;
+    let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
+    let reason = plan["way_back_closed"].as_str().unwrap_or_default();
+    assert!(
+        reason.contains(&format!("{standby} is unreachable")) && plan["downgrade"] == "unknown",
+        "{plan}"
+    );
     assert_eq!(bed.wait_for_owner(), owner);
 }
 

@@ -43,6 +43,8 @@ pub struct Context {
     pub secret_rotation: Arc<Participant>,
     /// The node's data directory.
     pub data_dir: std::path::PathBuf,
+    /// The path of the node file.
+    pub node_file: std::path::PathBuf,
     /// The addresses of the nodes themselves.
     pub node_addresses: Arc<NodeAddressCache>,
     /// The join codes that this node has created for new nodes.

@@ -13,6 +13,7 @@
 //! | [`users`], `revocations` | Manage console users and revoked admin certificates. |
 //! | `alerts`, `secrets` | Manage alert receivers, and export data for backups. |
 //! | [`conflicts`] | Lists the states that conflict with the active one. |
+//! | `downgrade` | Checks whether an earlier release can read the files of every node. |
 //! | [`review`] | Authorises, validates, previews, tries and commits a change. |
 //! | [`status`] | Reports warnings, nodes, backends, connections and the history. |
 //! | [`query`] | Queries other nodes for data that is not replicated. |
@@ -25,6 +26,7 @@ mod certificate_preview;
 pub mod certificates;
 pub mod conflicts;
 pub mod context;
+mod downgrade;
 pub mod errors;
 pub mod password_masking;
 pub mod query;

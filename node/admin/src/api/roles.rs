@@ -21,6 +21,7 @@ pub fn minimum_role(call: &str) -> UserRole {
         | "Export"
         | "History"
         | "ConflictList"
+        | "DowngradeCheck"
         | "Verdict"
         | "CertificateList"
         | "CertificateAccount"

@@ -10,6 +10,10 @@ use toml_edit::{DocumentMut, Item, TableLike, Value};
 
 use crate::{files, smart_quotes};
 
+/// The keys that releases since replication format 9 have added, each with the format of its release.
+/// An earlier release rejects a node file that has such a key.
+pub const FIRST_FORMAT_OF_KEYS: &[(&str, u8)] = &[("cluster.advertise", 9), ("cluster.no_quorum", 9)];
+
 /// The text of a node file while it is edited.
 #[derive(Clone, Debug)]
 pub struct NodeFileEditor(DocumentMut);
@@ -49,6 +53,14 @@ impl NodeFileEditor {
     /// Returns the edited text.
     pub fn to_text(&self) -> String {
         self.0.to_string()
+    }
+
+    /// Returns the keys in this file that a release with the replication format `format` rejects.
+    pub fn keys_newer_than(&self, format: u8) -> impl Iterator<Item = &'static str> {
+        let has_key =
+            move |key: &str| key.split('.').try_fold(self.0.as_item(), |item, name| item.get(name)).is_some();
+        let newer = FIRST_FORMAT_OF_KEYS.iter().filter(move |(key, first)| *first > format && has_key(key));
+        newer.map(|(key, _)| *key)
     }
 
     /// Sets a key, such as `name` or `cluster.listen`, to a string. A missing table is created.

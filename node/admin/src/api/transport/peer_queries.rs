@@ -26,6 +26,7 @@ use komainu_system::saturating_millis;
 use prost::Message;
 
 use crate::api::context::Context;
+use crate::api::downgrade;
 use crate::api::query::MAX_FLOWS;
 use crate::api::review::{check_trial, separate_subnets};
 use crate::api::status::{failures, proxy_sessions};
@@ -88,6 +89,7 @@ pub fn answer_query(context: &Context, query: Query) -> Answer {
             context.join_invitations.invalidate_codes();
             context.secret_rotation.respond(&query).map_or_else(Answer::Refused, Answer::Rotation)
         }
+        (Query::Downgrade(query), _) => Answer::Downgrade(downgrade::check_local_node(context, query)),
         (_, None) => refuse("the node is a witness and has no data path"),
         (Query::CheckTrial(query), Some(balancer)) => {
             check_trial::run_requested_health_checks(balancer.health_checker.clone(), &query)

@@ -26,6 +26,7 @@ use crate::api::certificate_preview;
 use crate::api::certificates;
 use crate::api::conflicts;
 use crate::api::context::Context;
+use crate::api::downgrade;
 use crate::api::errors;
 use crate::api::password_masking;
 use crate::api::review::changes;
@@ -723,6 +724,13 @@ impl Admin for AdminService {
             request.get_ref().skip_unreachable,
         ));
         Ok(Response::new(rotation.await.map_err(|error| Status::internal(error.to_string()))??))
+    }
+
+    async fn downgrade_check(
+        &self,
+        request: Request<DowngradeCheckRequest>,
+    ) -> Result<Response<DowngradeCheckResponse>, Status> {
+        Ok(Response::new(downgrade::check_cluster(&self.context, request.into_inner().format).await?))
     }
 
     async fn flows(&self, request: Request<FlowsRequest>) -> Result<Response<Self::FlowsStream>, Status> {
