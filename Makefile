@@ -29,7 +29,7 @@ ARM64 := aarch64-unknown-linux-gnu
 BUILD_ARM64 := cargo build --package komainu-node --target $(ARM64) --config 'target.$(ARM64).linker="aarch64-linux-gnu-gcc"'
 PLATFORMS ?= debian12,debian13,debian12-arm64,debian13-arm64-16k
 
-.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-ci test-times test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test second-faults backend-faults import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
+.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-ci test-times test-fast test-lanes console-test verdict-test http-test recipes-test floating-ip-test second-faults backend-faults healthy-sites import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
 
 define HELP
 Try and install
@@ -181,6 +181,13 @@ backend-faults: ## give Komainu, HAProxy and nginx the same faulty backend, and 
 	@deploy/setup.sh test
 	$(BUILD_TESTS)
 	cargo test --workspace --test system -- --ignored --show-output backend_faults::
+
+healthy-sites: ## compare Komainu with a plain balancer on SITES (200) awkward but healthy sites from SEED (1); ONLY=17,42 JOBS=N REPEATS=N SERVICE_TOML=… (needs root or sudo)
+	@deploy/setup.sh test
+	cargo build --workspace --bin komainu --test healthy_sites
+	KOMAINU_SITES_FIRST_SEED=$(SEED) KOMAINU_SITES_COUNT=$(SITES) KOMAINU_SITES_SEEDS=$(ONLY) \
+	  KOMAINU_SITES_JOBS=$(JOBS) KOMAINU_SITES_REPEATS=$(REPEATS) KOMAINU_SITES_SERVICE_TOML='$(SERVICE_TOML)' \
+	  cargo test --workspace --test healthy_sites -- --ignored --nocapture
 
 life-cycle: ## rotate, renumber, rename and replace under traffic, and run the witness's image in podman (needs root or sudo)
 	@deploy/setup.sh container

@@ -1,0 +1,79 @@
+//! Komainu as the balancer of a site.
+
+use std::fmt::Write as _;
+
+use anyhow::Result;
+use komainu_lab::Lab;
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, find_binary_under_test};
+use komainu_tests::configured_data_path;
+
+use crate::model::{Mode, Scheduler, Site, Stickiness};
+use crate::network::{
+    BALANCER_HOST, INSIDE_VIP, MANAGEMENT_PORT, SERVICE_PORT, SNAT_ADDRESS, VIP, backend_address,
+    backend_host,
+};
+
+/// Many sites share the CPUs, so the lease must outlast a stall of a second. Rare heartbeats also save
+/// CPU time.
+const TIMING_TOML: &str = "[timing]\nbeat_ms = 200\nlease_ms = 1500\nelection_ms = [2000, 2400]\n";
+/// Persistence outlasts the run.
+const PERSISTENCE_MS: u64 = 600_000;
+
+/// Starts a single node, and waits until it has seen every backend up. `service_toml` has additional keys
+/// for the service.
+pub fn start(lab: Lab, site: &Site, service_toml: &str) -> Result<Cluster> {
+    let mut cluster =
+        Cluster::with_data_path(lab, find_binary_under_test()?, configured_data_path().as_deref())?;
+    cluster.append_node_config(BALANCER_HOST, TIMING_TOML)?;
+    cluster.start_all()?;
+    // Each query of the status starts a process, so the first one waits for the admin socket.
+    komainu_lab::cluster::wait_for("the admin socket", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let exists = cluster.admin_socket_path(BALANCER_HOST).exists();
+        exists.then_some(()).ok_or_else(|| cluster.node_log(BALANCER_HOST))
+    })?;
+    cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    cluster.try_apply_config(BALANCER_HOST, &configuration(site, service_toml)?)?.require_success("apply")?;
+    cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    Ok(cluster)
+}
+
+fn configuration(site: &Site, service_toml: &str) -> Result<String> {
+    let config = &site.config;
+    let mut toml = format!("[[group]]\nname = \"web\"\nvips = [\"{VIP}\"]\n");
+    match config.mode {
+        Mode::Nat => writeln!(toml, "snat = [\"{SNAT_ADDRESS}\"]")?,
+        Mode::NatTransparent => writeln!(toml, "inside_vips = [\"{INSIDE_VIP}\"]")?,
+        Mode::Http | Mode::Tcp | Mode::Dsr => {}
+    }
+    let scheduler = match config.scheduler {
+        Scheduler::Maglev => "maglev",
+        Scheduler::RoundRobin => "round_robin",
+        Scheduler::LeastConn => "least_conn",
+        Scheduler::SourceIp => "source_ip",
+        Scheduler::ActiveBackup => "active_backup",
+    };
+    writeln!(toml, "[[service]]\nname = \"site\"\ngroup = \"web\"\nvip = \"{VIP}\"\nport = {SERVICE_PORT}")?;
+    writeln!(toml, "mode = \"{}\"\nscheduler = \"{scheduler}\"\n{service_toml}", config.mode.keyword())?;
+    if let Some(ms) = config.tcp_idle_ms {
+        writeln!(toml, "tcp_idle_ms = {ms}")?;
+    }
+    if let Some(ms) = config.response_ms {
+        writeln!(toml, "http.response_ms = {ms}")?;
+    }
+    match config.stickiness {
+        Stickiness::None => {}
+        Stickiness::Cookie => writeln!(toml, "http.cookie = \"SERVER\"")?,
+        Stickiness::Persistence => writeln!(toml, "persistence_ms = {PERSISTENCE_MS}")?,
+    }
+    let check = site.health_check();
+    writeln!(toml, "health.interval_ms = {}\nhealth.fall = {}", check.interval_ms, check.fall)?;
+    if check.has_own_port {
+        writeln!(toml, "health.port = {MANAGEMENT_PORT}")?;
+    }
+    for index in 0..config.all_backends() {
+        let (name, address) = (backend_host(index), backend_address(config.mode, index));
+        writeln!(toml, "[[service.backend]]\nname = \"{name}\"\naddress = \"{address}\"")?;
+        writeln!(toml, "port = {SERVICE_PORT}\nbackup = {}", index >= config.backends)?;
+    }
+    Ok(toml)
+}

@@ -1,0 +1,90 @@
+//! `make healthy-sites`: on a site that is awkward but healthy, Komainu must not be worse than a balancer
+//! without automation. `docs/internals/healthy-sites.md` describes the method.
+//!
+//! - [`model`] describes a site and its traffic, and draws both from a seed.
+//! - [`network`], [`wire`], [`backend`], [`firewall`], [`placement`] and [`client`] make the site real.
+//! - [`komainu`] and [`plain`] are the two kinds of balancer.
+//! - [`run`] sends the traffic through both, [`judge`] compares them, and [`survey`] handles many sites.
+
+// A failed setup step should fail the test, so helpers may call `unwrap`.
+#![allow(clippy::unwrap_used)]
+
+mod backend;
+mod client;
+mod clock;
+mod firewall;
+mod judge;
+mod komainu;
+mod message;
+mod model;
+mod network;
+mod placement;
+mod plain;
+// The differential tests use the remaining methods.
+#[allow(dead_code)]
+#[path = "../differential/rng.rs"]
+mod rng;
+mod run;
+mod survey;
+mod wire;
+
+use std::str::FromStr;
+
+use self::model::Site;
+use self::survey::Survey;
+
+/// CI runs these sites, each of which release 0.8.0 harms. A change to the generator can give a seed
+/// another site, so choose them again after such a change.
+const CI_SEEDS: [u64; 6] = [
+    24, // http: long polls that outlast `response_ms`
+    56, // http: sticky users, and backends that close idle keep-alive connections
+    76, // tcp: brief outages, and a firewall that limits new connections
+    5,  // nat: a paused backend
+    30, // nat-transparent: brief outages, and connections that are idle beyond `tcp_idle_ms`
+    89, // dsr: one backend bans one client
+];
+/// This many sites have every quirk in every mode.
+const DEFAULT_SITE_COUNT: u64 = 200;
+
+/// Returns the value of an environment variable, unless it is missing or empty.
+fn text_from_env(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|text| !text.is_empty())
+}
+
+fn parse_number<T: FromStr>(name: &str, text: &str) -> T {
+    text.trim().parse().unwrap_or_else(|_| panic!("invalid {name} \"{text}\": expected a whole number"))
+}
+
+fn number_from_env<T: FromStr>(name: &str, default: T) -> T {
+    text_from_env(name).map_or(default, |text| parse_number(name, &text))
+}
+
+fn sites_from_seeds(seeds: impl IntoIterator<Item = u64>) -> Vec<(String, Site)> {
+    seeds.into_iter().map(|seed| (format!("seed {seed}"), Site::from_seed(seed))).collect()
+}
+
+#[test]
+fn komainu_does_no_harm_to_selected_sites() {
+    Survey::default().assert_no_harm(&sites_from_seeds(CI_SEEDS));
+}
+
+#[test]
+#[ignore = "make healthy-sites"]
+fn komainu_does_no_harm_to_generated_sites() {
+    let listed_seeds = text_from_env("KOMAINU_SITES_SEEDS");
+    let sites = match &listed_seeds {
+        Some(list) => sites_from_seeds(list.split(',').map(|seed| parse_number("KOMAINU_SITES_SEEDS", seed))),
+        None => {
+            let first = number_from_env("KOMAINU_SITES_FIRST_SEED", 1);
+            sites_from_seeds(first..first + number_from_env("KOMAINU_SITES_COUNT", DEFAULT_SITE_COUNT))
+        }
+    };
+    let defaults = Survey::default();
+    let survey = Survey {
+        sites_at_a_time: number_from_env("KOMAINU_SITES_JOBS", defaults.sites_at_a_time).max(1),
+        repeats: number_from_env("KOMAINU_SITES_REPEATS", defaults.repeats),
+        service_toml: text_from_env("KOMAINU_SITES_SERVICE_TOML").unwrap_or_default(),
+        is_verbose: listed_seeds.is_some(),
+    };
+    survey.assert_no_harm(&sites);
+}

@@ -1,0 +1,125 @@
+//! The hosts and addresses of one run.
+//!
+//! ```text
+//! client -- [wire] -- service network -- [wire] -- be1 … beN
+//!                            |
+//!                           lb1
+//! ```
+//!
+//! The host `client` is the gateway of the service network, and owns the addresses of all users. A wire
+//! exists only on a side that has a quirk. In mode `nat-transparent`, the backends are on an inside
+//! network behind the balancer.
+
+use std::net::IpAddr;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use komainu_lab::topology::{HostSpec, INSIDE_SEGMENT, LinkSpec, RouteSpec, SERVICE_SEGMENT, addr};
+use komainu_lab::{Lab, Topology};
+
+use crate::model::{Mode, Side, Site};
+
+pub const CLIENT_HOST: &str = "client";
+pub const BALANCER_HOST: &str = "lb1";
+pub const SERVICE_PORT: u16 = 80;
+/// The port of health checks that do not use [`SERVICE_PORT`].
+pub const MANAGEMENT_PORT: u16 = 8081;
+pub const PREFIX_LENGTH: u8 = addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0;
+pub const VIP: IpAddr = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+pub const INSIDE_VIP: IpAddr = addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+pub const SNAT_ADDRESS: IpAddr = addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
+const GATEWAY: IpAddr = addr::service_segment_addresses(addr::ROUTER_HOST_NUMBER)[0];
+
+/// Returns the addresses that users can have.
+pub fn user_addresses() -> impl Iterator<Item = IpAddr> + Clone {
+    (1..u8::MAX).map(|host| addr::remote_segment_addresses(host)[0])
+}
+
+pub fn backend_host(index: usize) -> String {
+    format!("be{}", index + 1)
+}
+
+pub fn backend_address(mode: Mode, index: usize) -> IpAddr {
+    let host = addr::FIRST_BACKEND_HOST_NUMBER + index as u8;
+    if mode == Mode::NatTransparent {
+        addr::inside_segment_addresses(host)[0]
+    } else {
+        addr::service_segment_addresses(host)[0]
+    }
+}
+
+pub fn backend_mac(lab: &Lab, index: usize) -> [u8; 6] {
+    lab.host(&backend_host(index)).interfaces()[0].mac
+}
+
+/// Returns the name of the wire's host on `side`, which is also that of the segment behind it.
+pub fn wire_name(side: Side) -> &'static str {
+    match side {
+        Side::Clients => "front",
+        Side::Backends => "back",
+    }
+}
+
+pub fn build(site: &Site) -> Result<Lab> {
+    let lab = Lab::build(&topology(site))?;
+    let users = format!("{}/{PREFIX_LENGTH}", addr::remote_segment_addresses(0)[0]);
+    let status = lab.host(CLIENT_HOST).run_in_namespace(|| {
+        Command::new("ip").args(["route", "add", "local", &users, "dev", "lo"]).status()
+    })?;
+    ensure!(status.success(), "failed to add the users' addresses: ip ended with {status}");
+    // A wire copies frames as they are, so they must have their final size and checksum.
+    if site.has_network_quirk(Side::Clients) || site.has_network_quirk(Side::Backends) {
+        lab.hosts().try_for_each(|(_, host)| host.disable_checksum_offload())?;
+    }
+    Ok(lab)
+}
+
+fn topology(site: &Site) -> Topology {
+    let mode = site.config.mode;
+    let mut topology = Topology { segments: vec![SERVICE_SEGMENT.into()], ..Topology::default() };
+    let number = addr::node_ip_host_part(1);
+    let mut balancer = host(BALANCER_HOST, SERVICE_SEGMENT, Some(addr::service_segment_addresses(number)[0]));
+    balancer.routes.push(RouteSpec::default_via(GATEWAY));
+    let (mut backend_network, mut backend_gateway) = (SERVICE_SEGMENT, GATEWAY);
+    if mode == Mode::NatTransparent {
+        (backend_network, backend_gateway) = (INSIDE_SEGMENT, INSIDE_VIP);
+        topology.segments.push(INSIDE_SEGMENT.into());
+        balancer.links.push(link(INSIDE_SEGMENT, 1, Some(addr::inside_segment_addresses(number)[0])));
+    }
+    topology.hosts.push(balancer);
+
+    let mut segment_for = |side, network: &'static str| {
+        if !site.has_network_quirk(side) {
+            return network;
+        }
+        let name = wire_name(side);
+        let mut wire = host(name, network, None);
+        wire.links.push(link(name, 1, None));
+        topology.segments.push(name.into());
+        topology.hosts.push(wire);
+        name
+    };
+    let client_segment = segment_for(Side::Clients, SERVICE_SEGMENT);
+    let backend_segment = segment_for(Side::Backends, backend_network);
+
+    let mut client = host(CLIENT_HOST, client_segment, Some(GATEWAY));
+    // With a loopback address, the lab keeps the users' addresses out of this host's ARP requests.
+    client.loopback_addresses.extend(user_addresses().next());
+    topology.hosts.push(client);
+    for index in 0..site.config.all_backends() {
+        let mut backend = host(&backend_host(index), backend_segment, Some(backend_address(mode, index)));
+        backend.routes.push(RouteSpec::default_via(backend_gateway));
+        backend.loopback_addresses.extend((mode == Mode::Dsr).then_some(VIP));
+        topology.hosts.push(backend);
+    }
+    topology
+}
+
+fn host(name: &str, segment: &str, address: Option<IpAddr>) -> HostSpec {
+    HostSpec { name: name.into(), links: vec![link(segment, 0, address)], ..HostSpec::default() }
+}
+
+fn link(segment: &str, number: u8, address: Option<IpAddr>) -> LinkSpec {
+    let addresses = address.map(|address| (address, PREFIX_LENGTH)).into_iter().collect();
+    LinkSpec { segment: segment.into(), interface: format!("eth{number}"), addresses, mtu: None }
+}

@@ -1,0 +1,221 @@
+//! Copies frames between two segments, and delays, drops or duplicates them on the way. Unlike netem,
+//! it needs no kernel module and can hit one particular packet of a connection.
+
+use std::collections::HashMap;
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use etherparse::{NetSlice, SlicedPacket, TransportSlice};
+use komainu_lab::Lab;
+use nix::sys::socket::{bind, setsockopt, sockopt};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+
+use crate::clock::{Clock, sleep_ms};
+use crate::model::{Packet, PacketChoice, Quirk, Side, Site};
+use crate::network::{SERVICE_PORT, backend_mac, wire_name};
+
+/// The buffer holds every frame of a burst while the wire waits for a CPU.
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
+/// An Ethernet header and the lab's MTU.
+const MAX_FRAME_BYTES: usize = 14 + 1500;
+
+/// Starts the wire on `side` in the current runtime.
+pub fn start(lab: &Lab, site: &Site, side: Side, clock: &Clock) -> Result<()> {
+    let host = lab.host(wire_name(side));
+    let open = |port: usize| -> Result<_> {
+        let socket = host.run_in_namespace(|| open_port(&host.interfaces()[port].name))?;
+        // SAFETY: the socket owns its descriptor, and keeps it open until it is dropped.
+        Ok(Arc::new(unsafe { AsyncFd::register(socket) }.map_err(io::Error::from)?))
+    };
+    let (near, far) = (open(0)?, open(1)?);
+    let faults = Arc::new(Mutex::new(Faults {
+        quirks: site.quirks.clone(),
+        side,
+        backend_macs: (0..site.config.all_backends()).map(|index| backend_mac(lab, index)).collect(),
+        connections: HashMap::new(),
+    }));
+    tokio::spawn(copy_frames(near.clone(), far.clone(), faults.clone(), clock.clone()));
+    tokio::spawn(copy_frames(far, near, faults, clock.clone()));
+    Ok(())
+}
+
+fn open_port(interface: &str) -> Result<Socket> {
+    let all_protocols = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
+    let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(all_protocols))?;
+    let address = nix::ifaddrs::getifaddrs()?
+        .filter(|entry| entry.interface_name == interface)
+        .find_map(|entry| entry.address?.as_link_addr().copied())
+        .with_context(|| format!("failed to find the wire's interface {interface}"))?;
+    bind(socket.as_raw_fd(), &address)?;
+    setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)?;
+    // Until it was bound, the socket also received the frames of the other interface.
+    while let Ok(1) = (&socket).read(&mut [0]) {}
+    Ok(socket)
+}
+
+async fn copy_frames(
+    from: Arc<AsyncFd<Socket>>,
+    to: Arc<AsyncFd<Socket>>,
+    faults: Arc<Mutex<Faults>>,
+    clock: Clock,
+) {
+    // One queue keeps the delayed frames in order. The finite schedule bounds its length.
+    let (delay_line, mut delayed) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
+    let output = to.clone();
+    tokio::spawn(async move {
+        while let Some((due, frame)) = delayed.recv().await {
+            sleep_until(due).await;
+            transmit(&output, &frame);
+        }
+    });
+    let mut buffer = [0; MAX_FRAME_BYTES];
+    while let Ok(len) = from.async_io(Interest::READABLE, |mut socket| socket.read(&mut buffer)).await {
+        let frame = &buffer[..len];
+        let fate = clock.now_ms().map_or_else(Fate::default, |now| faults.lock().unwrap().decide(frame, now));
+        if let Some(late_ms) = fate.duplicate_after_ms {
+            let (to, frame) = (to.clone(), frame.to_vec());
+            tokio::spawn(async move {
+                sleep_ms(fate.delay_ms + late_ms).await;
+                transmit(&to, &frame);
+            });
+        }
+        match fate {
+            Fate { is_lost: true, .. } => {}
+            Fate { delay_ms: 0, .. } => transmit(&to, frame),
+            _ => _ = delay_line.send((Instant::now() + Duration::from_millis(fate.delay_ms), frame.to_vec())),
+        }
+    }
+}
+
+fn transmit(port: &AsyncFd<Socket>, frame: &[u8]) {
+    // A full queue drops the frame, as it does in a switch.
+    let _ = port.get_ref().send(frame);
+}
+
+/// What happens to one frame.
+#[derive(Clone, Copy, Default)]
+struct Fate {
+    is_lost: bool,
+    delay_ms: u64,
+    duplicate_after_ms: Option<u64>,
+}
+
+/// The client's address and port.
+type ConnectionKey = ([u8; 4], u16);
+
+struct Connection {
+    serial_number: usize,
+    seen: Vec<Packet>,
+}
+
+struct Faults {
+    quirks: Vec<Quirk>,
+    side: Side,
+    backend_macs: Vec<[u8; 6]>,
+    connections: HashMap<ConnectionKey, Connection>,
+}
+
+impl Faults {
+    fn decide(&mut self, frame: &[u8], now_ms: u64) -> Fate {
+        let mut fate = Fate::default();
+        // ARP always passes, because the state of neighbour caches would differ between the runs.
+        let Ok(sliced @ SlicedPacket { net: Some(NetSlice::Ipv4(_)), .. }) =
+            SlicedPacket::from_ethernet(frame)
+        else {
+            return fate;
+        };
+        let first_of_its_kind = classify(&sliced).and_then(|(key, packet)| self.record(key, packet));
+        let hits = |choice: &PacketChoice| {
+            choice.side == self.side
+                && first_of_its_kind.is_some_and(|(number, packet)| choice.packet_of(number) == Some(packet))
+        };
+        for quirk in &self.quirks {
+            match quirk {
+                Quirk::Delay { side, one_way_ms } if *side == self.side => fate.delay_ms = *one_way_ms,
+                Quirk::Loss(choice) => fate.is_lost |= hits(choice),
+                Quirk::Duplicate { choice, late_ms } if hits(choice) => {
+                    fate.duplicate_after_ms = Some(*late_ms)
+                }
+                Quirk::Unreachable { scope, during } if self.side == Side::Backends => {
+                    let involves = |mac: &[u8; 6]| frame[..6] == *mac || frame[6..12] == *mac;
+                    fate.is_lost |= during.iter().any(|outage| outage.contains(&now_ms))
+                        && self
+                            .backend_macs
+                            .iter()
+                            .enumerate()
+                            .any(|(n, mac)| scope.includes(n) && involves(mac));
+                }
+                _ => {}
+            }
+        }
+        fate
+    }
+
+    /// Returns the connection's serial number and `packet`, unless such a packet has passed before.
+    fn record(&mut self, key: ConnectionKey, packet: Packet) -> Option<(usize, Packet)> {
+        if packet == Packet::Syn {
+            let serial_number = self.connections.len();
+            self.connections.entry(key).or_insert(Connection { serial_number, seen: Vec::new() });
+        }
+        let connection = self.connections.get_mut(&key).filter(|known| !known.seen.contains(&packet))?;
+        connection.seen.push(packet);
+        Some((connection.serial_number, packet))
+    }
+}
+
+fn classify(sliced: &SlicedPacket<'_>) -> Option<(ConnectionKey, Packet)> {
+    let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Tcp(tcp))) = (&sliced.net, &sliced.transport) else {
+        return None;
+    };
+    let (is_from_client, key) = match (tcp.source_port(), tcp.destination_port()) {
+        (port, SERVICE_PORT) => (true, (ip.header().source(), port)),
+        (SERVICE_PORT, port) => (false, (ip.header().destination(), port)),
+        _ => return None,
+    };
+    let packet = match is_from_client {
+        true if tcp.syn() => Packet::Syn,
+        false if tcp.syn() => Packet::SynAck,
+        true if !tcp.payload().is_empty() => Packet::ClientData,
+        false if !tcp.payload().is_empty() => Packet::ServerData,
+        true if tcp.fin() => Packet::ClientFin,
+        false if tcp.fin() => Packet::ServerFin,
+        true if !tcp.rst() => Packet::HandshakeAck,
+        _ => return None,
+    };
+    Some((key, packet))
+}
+
+#[cfg(test)]
+mod tests {
+    use etherparse::PacketBuilder;
+
+    use super::*;
+
+    fn syn(client_port: u16) -> Vec<u8> {
+        let ip = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([203, 0, 113, 1], [192, 0, 2, 100], 64);
+        let mut frame = Vec::new();
+        ip.tcp(client_port, SERVICE_PORT, 1, 1000).syn().write(&mut frame, &[]).unwrap();
+        frame
+    }
+
+    #[test]
+    fn a_packet_quirk_hits_only_the_chosen_connections_and_spares_retransmissions() {
+        let choice = |every| PacketChoice { side: Side::Clients, every, packets: vec![Packet::Syn], seed: 0 };
+        let mut faults = Faults {
+            quirks: vec![Quirk::Loss(choice(2)), Quirk::Duplicate { choice: choice(3), late_ms: 300 }],
+            side: Side::Clients,
+            backend_macs: Vec::new(),
+            connections: HashMap::new(),
+        };
+        let fates = [1, 1, 2, 3, 4].map(|client_port| faults.decide(&syn(client_port), 0));
+        assert_eq!(fates.map(|fate| fate.is_lost), [true, false, false, true, false]);
+        assert_eq!(fates.map(|fate| fate.duplicate_after_ms), [Some(300), None, None, None, Some(300)]);
+    }
+}
