@@ -292,6 +292,11 @@ fn render_backend_section_start(out: &mut String, pool: &Pool) {
     let queue_ms = pool.proxy_settings.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
     let _ = writeln!(out, "  balance {balance}\n  timeout queue {queue_ms}ms");
     let _ = writeln!(out, "  timeout connect {}ms", connect_timeout_ms(pool));
+    if pool.proxy_settings.cookie.is_some() || pool.persistence.is_some() || balance.starts_with("source") {
+        // Another backend costs a client its session, so only the last retry goes there. HAProxy does
+        // not wait for that if the backend is down.
+        *out += "  option redispatch -1\n";
+    }
     if let Some(retries) = pool.proxy_settings.retries {
         let _ = writeln!(out, "  retries {retries}");
     }
@@ -334,7 +339,7 @@ fn render_backend(
              http-request set-var(txn.log_version) req.ver\n  \
              http-request set-var(txn.log_host) req.hdr(host),bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)\n  \
              http-request set-var(txn.log_path) pathq,bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)\n  \
-             http-request set-var(txn.log_agent) req.hdr(user-agent),bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)"
+             http-request set-var(txn.log_agent) req.fhdr(user-agent),bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)"
         );
     }
     // If one custom HAProxy line of a service is invalid, use none of them. The lines depend on

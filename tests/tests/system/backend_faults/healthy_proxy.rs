@@ -41,12 +41,18 @@ fn send(site: &Site, request: &str, headers: &str) -> String {
     })
 }
 
-/// Sends ten requests at once while `hosts` ignore all SYNs for `outage`, and returns the responses.
-fn responses_across_outage(site: &Site, hosts: &[&str], outage: Duration, headers: &str) -> [String; 10] {
+/// Sends ten requests at once while the firewalls of `hosts` apply `action` to all packets for `outage`.
+/// Returns the responses.
+fn responses_across_outage(
+    site: &Site,
+    hosts: &[&str],
+    (action, outage): (&str, Duration),
+    headers: &str,
+) -> [String; 10] {
     let load =
         |rules: &str| hosts.iter().for_each(|host| load_nftables_rules(site.bed.host(host), rules).unwrap());
     load(&format!(
-        "table inet t {{ chain in {{ type filter hook input priority 0; tcp dport {BACKEND_PORT} drop; }}; }}"
+        "table inet t {{ chain in {{ type filter hook input priority 0; tcp dport {BACKEND_PORT} {action}; }}; }}"
     ));
     std::thread::scope(|scope| {
         let clients = [(); 10].map(|()| scope.spawn(|| send(site, "GET /", headers)));
@@ -89,16 +95,20 @@ fn only_safe_request_is_repeated_after_a_closed_connection_and_also_after_a_time
 
 #[test]
 fn clients_are_served_after_all_backends_have_accepted_nothing_for_six_seconds() {
-    let responses = responses_across_outage(&start_website(""), &BACKENDS, Duration::from_secs(6), "Host: a");
+    let responses =
+        responses_across_outage(&start_website(""), &BACKENDS, ("drop", Duration::from_secs(6)), "Host: a");
     assert!(responses.iter().all(|response| response.starts_with("HTTP/1.1 200")), "{responses:#?}");
 }
 
 #[test]
-fn sticky_users_stay_while_their_backend_is_briefly_unreachable() {
+fn sticky_users_stay_while_their_backend_is_briefly_unreachable_or_refuses() {
     let (site, headers) = (start_website(STICKY), "Host: a\r\nCookie: server=be1");
-    // The outage ends between the SYN at 2 s, which only newer kernels send, and the SYN at 3 s.
-    let responses = responses_across_outage(&site, &["be1"], Duration::from_millis(2200), headers);
-    assert!(responses.iter().all(|response| response.ends_with("be1")), "{responses:#?}");
+    // The first outage ends between the SYN at 2 s, which only newer kernels send, and the SYN at 3 s.
+    for (action, ms) in [("drop", 2200), ("reject with tcp reset", 300)] {
+        let responses =
+            responses_across_outage(&site, &["be1"], (action, Duration::from_millis(ms)), headers);
+        assert!(responses.iter().all(|response| response.ends_with("be1")), "{action}: {responses:#?}");
+    }
 }
 
 #[test]
@@ -108,14 +118,16 @@ fn client_cannot_forge_a_line_of_the_access_log() {
     for host in [format!("[ {forged}"), format!(r#"["""{forged}""""#)] {
         assert!(send(&site, "GET /", &format!("Host: {host}")).starts_with("HTTP/1.1 400"));
     }
-    send(&site, r#"GET /last"""x"#, "Host: a");
+    send(&site, r#"GET /last"""x"#, "Host: a\r\nUser-Agent: (KHTML, like Gecko)");
     let entries = wait_for("the access log", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let log = ["lb1", "lb2"].map(|node| site.bed.cluster.node_log(node)).concat();
         let entries: Vec<String> =
             log.lines().filter(|line| line.starts_with('{')).map(str::to_owned).collect();
         if entries.iter().any(|entry| entry.contains("/last")) { Ok(entries) } else { Err(log) }
     });
-    for entry in entries.unwrap() {
+    let entries = entries.unwrap();
+    assert!(entries.iter().any(|entry| entry.contains("(KHTML, like Gecko)")), "{entries:?}");
+    for entry in entries {
         let json: serde_json::Value = serde_json::from_str(&entry).unwrap_or_else(|_| panic!("{entry}"));
         assert_eq!(json["service"], "web", "{entry}");
     }
