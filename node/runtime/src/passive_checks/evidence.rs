@@ -24,8 +24,8 @@ const EPISODE_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_SIBLING_OUTCOMES: u64 = 20;
 /// Stalls count only if this share of the siblings' clients get a quick response.
 const MIN_QUICK_SHARE: f64 = 0.75;
-/// A backend must have served nobody for this long since its first failure. A stall is counted after a
-/// second, so a pause of four seconds changes nothing.
+/// A backend must have served nobody for this long since its first failure or stall, which is counted
+/// after a second. Timeouts count only after this time too, because a short pause can cause them.
 pub(super) const MIN_OUTAGE_TIME: Duration = Duration::from_millis(3500);
 
 /// A way in which a backend can fail its clients.
@@ -132,8 +132,8 @@ impl Comparison {
 pub(super) struct Episode {
     comparison: Comparison,
     clients: FailuresByClient,
-    /// `None` if there is no episode.
-    last_failure_at: Option<Instant>,
+    /// The times of the first and the latest failure, or `None` if there is no episode.
+    period: Option<(Instant, Instant)>,
 }
 
 impl Episode {
@@ -146,11 +146,16 @@ impl Episode {
         now: Instant,
     ) -> Option<Comparison> {
         if symptom.tally(&sample.own).bad > 0 {
-            self.last_failure_at = Some(now);
+            self.period.get_or_insert((now, now)).1 = now;
         }
-        let last_failure_at = self.last_failure_at?;
+        let (started_at, last_failure_at) = self.period?;
         self.comparison.add(sample);
-        failed_clients.iter().filter(|client| client.symptom == symptom).for_each(|c| self.clients.add(c));
+        for client in failed_clients.iter().filter(|client| client.symptom == symptom) {
+            match client.is_timeout && now.duration_since(started_at) < MIN_OUTAGE_TIME {
+                true => self.clients.add_excused(),
+                false => self.clients.add(client),
+            }
+        }
         let (comparison, all) = (self.comparison, symptom.tally(&self.comparison.own));
         let own = comparison.own_tally(symptom);
         let of_others = Tally { bad: own.bad.min(self.clients.without_worst_client(all.bad)), ..own };

@@ -23,6 +23,8 @@ pub(crate) struct FailedClient {
     pub(super) symptom: Symptom,
     /// `None` if the service has no other client, so that this one stands for all of them.
     pub(super) address: Option<IpAddr>,
+    /// Whether the backend was only too slow.
+    pub(super) is_timeout: bool,
 }
 
 /// The failed clients of each backend in one sample.
@@ -47,7 +49,9 @@ pub(crate) fn failed_clients_by_backend(state: &State, failures: &[Failure]) -> 
             address => address,
         });
         let of_backend = by_name.entry(&failure.service).or_default().entry(&failure.backend).or_default();
-        of_backend.push(FailedClient { symptom, address });
+        let is_timeout =
+            matches!(failure.reason, FailureReason::ConnectTimeout | FailureReason::ResponseTimeout);
+        of_backend.push(FailedClient { symptom, address, is_timeout });
     }
     let mut by_id = FailedClientsByBackend::new();
     for service in state.services.iter().take_while(|_| !by_name.is_empty()) {
@@ -64,6 +68,8 @@ pub(crate) fn failed_clients_by_backend(state: &State, failures: &[Failure]) -> 
 #[derive(Clone, Debug, Default)]
 pub(super) struct FailuresByClient {
     total: u64,
+    /// The part of `total` that does not count against the backend.
+    excused: u64,
     by_address: Vec<(IpAddr, u64)>,
 }
 
@@ -81,10 +87,15 @@ impl FailuresByClient {
         }
     }
 
-    /// Returns how many of `failures` are left without the client that has failed most often. None are
-    /// left if no client is known.
+    pub(super) fn add_excused(&mut self) {
+        self.total += 1;
+        self.excused += 1;
+    }
+
+    /// Returns how many of `failures` are left without the excused ones and those of the client that has
+    /// failed most often. None are left if no client is known.
     pub(super) fn without_worst_client(&self, failures: u64) -> u64 {
         let worst = self.by_address.iter().map(|(_, count)| *count).max().unwrap_or(0);
-        (failures * (self.total - worst)).checked_div(self.total).unwrap_or(0)
+        (failures * (self.total - self.excused - worst)).checked_div(self.total).unwrap_or(0)
     }
 }

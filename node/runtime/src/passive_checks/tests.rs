@@ -23,6 +23,8 @@ enum Reply {
     Refused,
     Silent,
     Error,
+    /// The proxy gives up after `response_ms`.
+    Timeout,
     Hangs,
     /// The response comes after this many seconds.
     Late(f64),
@@ -169,20 +171,21 @@ impl Site {
         let reply = reply(Visit { backend, client, number: self.visits, load, chance: self.rng.random() });
         self.visits += 1;
         self.failed += u64::from(!matches!(reply, Reply::Ok | Reply::Late(_)));
-        if self.knows_clients && matches!(reply, Reply::Refused | Reply::Error) {
-            let symptom = if reply == Reply::Error { Symptom::Errors } else { Symptom::NotAccepted };
+        if self.knows_clients && matches!(reply, Reply::Refused | Reply::Error | Reply::Timeout) {
+            let symptom = if reply == Reply::Refused { Symptom::NotAccepted } else { Symptom::Errors };
             let address = (self.share_of_one_client < 1.0).then(|| IpAddr::from(Ipv4Addr::from_bits(client)));
-            self.failed_clients
-                .entry(BackendId(backend))
-                .or_default()
-                .push(FailedClient { symptom, address });
+            self.failed_clients.entry(BackendId(backend)).or_default().push(FailedClient {
+                symptom,
+                address,
+                is_timeout: reply == Reply::Timeout,
+            });
         }
         let started = Outcomes { started: 1, scheduled: 1, ..none };
         let (at_once, later) = match reply {
             Reply::Ok => (Outcomes { accepted: 1, responded: 1, quick: 1, ..started }, none),
             Reply::Refused => (Outcomes { refused: 1, ..started }, none),
             Reply::Silent => (started, Outcomes { unanswered: 1, ..none }),
-            Reply::Error => (Outcomes { accepted: 1, errors: 1, ..started }, none),
+            Reply::Error | Reply::Timeout => (Outcomes { accepted: 1, errors: 1, ..started }, none),
             Reply::Hangs => (Outcomes { accepted: 1, ..started }, Outcomes { stalled: 1, ..none }),
             Reply::Late(seconds) => {
                 let delay = Duration::from_secs_f64(seconds);
@@ -362,6 +365,16 @@ fn long_pause_excludes_within_five_seconds_and_only_until_the_waiting_requests_s
     assert_eq!(paused_site(7.0, 4.7).excluded(), [0]);
     assert_eq!(paused_site(7.0, 6.9).excluded(), [0]);
     assert_eq!(paused_site(7.0, 7.1).excluded(), [0_u32; 0]);
+}
+
+#[test]
+fn timeouts_exclude_a_backend_only_if_they_outlast_a_pause() {
+    let mut site = Site::of_three();
+    site.run(3.0, first_backend(Reply::Timeout));
+    site.run(20.0, |_| Reply::Ok);
+    assert_eq!(site.most_excluded, 0);
+    site.run(9.0, |visit| if visit.backend == 0 && visit.chance < 0.7 { Reply::Timeout } else { Reply::Ok });
+    assert_eq!(site.excluded(), [0]);
 }
 
 #[test]
