@@ -292,7 +292,7 @@ fn render_backend_section_start(out: &mut String, pool: &Pool) {
     let queue_ms = pool.proxy_settings.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
     let _ = writeln!(out, "  balance {balance}\n  timeout queue {queue_ms}ms");
     let _ = writeln!(out, "  timeout connect {}ms", connect_timeout_ms(pool));
-    if pool.proxy_settings.cookie.is_some() || pool.persistence.is_some() || balance.starts_with("source") {
+    if pool.proxy_settings.cookie.is_some() || ties_addresses_to_backends(pool) {
         // Another backend costs a client its session, so only the last retry goes there. HAProxy does
         // not wait for that if the backend is down.
         *out += "  option redispatch -1\n";
@@ -300,6 +300,12 @@ fn render_backend_section_start(out: &mut String, pool: &Pool) {
     if let Some(retries) = pool.proxy_settings.retries {
         let _ = writeln!(out, "  retries {retries}");
     }
+}
+
+/// Returns whether a client's address decides its backend.
+fn ties_addresses_to_backends(pool: &Pool) -> bool {
+    pool.persistence.is_some()
+        || matches!(pool.scheduler, Scheduler::Maglev | Scheduler::SourceIp | Scheduler::SourceIpShared)
 }
 
 fn connect_timeout_ms(pool: &Pool) -> u32 {
@@ -327,6 +333,16 @@ fn render_backend(
     *out += ".if version_atleast(3.1)\n  option accept-unsafe-violations-in-http-response\n\
              .else\n  option accept-invalid-http-response\n.endif\n  option http-no-delay\n  \
              http-request disable-l7-retry if !{ method GET HEAD OPTIONS }\n";
+    // A repeated request can end on another backend, so the requests of sticky clients are not repeated.
+    if ties_addresses_to_backends(pool) {
+        *out += "  retry-on conn-failure\n";
+    } else if let Some(cookie) = &http.cookie {
+        let _ = writeln!(
+            out,
+            "  http-request disable-l7-retry if {{ {} -m found }}",
+            quote(&format!("req.cook({cookie})"))
+        );
+    }
     failure_log::render_only_client_rules(out, index);
     if let Some(file) = &locations.sorry_page {
         let _ = writeln!(out, "  errorfile 503 {file}");

@@ -82,15 +82,23 @@ fn first_post_of_a_client_does_not_meet_an_idle_connection_that_closes() {
 }
 
 #[test]
-fn only_safe_request_is_repeated_after_a_closed_connection_and_also_after_a_timeout_elsewhere() {
+fn closed_connection_repeats_only_safe_requests_without_a_session_even_after_a_timeout() {
     let site = start_website(STICKY);
     assert!(send(&site, "GET /poll", "Host: a").starts_with("HTTP/1.1 504"));
     site.servers[0].behave(Behaviour::Closes);
-    for (request, status) in [("GET /page", "200"), ("POST /order", "502")] {
-        let response = send(&site, request, "Host: a\r\nCookie: server=be1");
-        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{request}: {response}");
+    // Round robin sends at least one of three requests to the first backend.
+    for (request, failures) in [("GET /page", 0), ("POST /order", 1)] {
+        let responses = BACKENDS.map(|_| send(&site, request, "Host: a"));
+        assert_eq!(
+            responses.iter().filter(|r| !r.starts_with("HTTP/1.1 200")).count(),
+            failures,
+            "{responses:?}"
+        );
+        assert!(!site.servers[0].requests_with(request).is_empty());
     }
-    assert_eq!(site.servers.iter().map(|server| server.requests_with("/order").len()).sum::<usize>(), 1);
+    assert_eq!(site.servers.iter().map(|server| server.requests_with("/order").len()).sum::<usize>(), 3);
+    let response = send(&site, "GET /cart", "Host: a\r\nCookie: server=be1");
+    assert!(response.starts_with("HTTP/1.1 502") && !response.contains("server="), "{response}");
 }
 
 #[test]
