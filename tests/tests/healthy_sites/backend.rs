@@ -25,7 +25,7 @@ pub const RATE_LIMIT_BURST: u64 = 5;
 const WEBSOCKET_HEADERS: &str =
     "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n";
 
-/// What the backends of one run have in common.
+/// The state that the backends of one run share.
 #[derive(Default)]
 pub struct Application {
     pub banned_address: OnceLock<IpAddr>,

@@ -50,7 +50,7 @@ pub struct Exchange {
     pub end_ms: u64,
 }
 
-/// What the clients and backends saw in one run.
+/// The observations of the clients and backends in one run.
 #[derive(Clone, Debug)]
 pub struct Record {
     pub exchanges: Vec<Exchange>,

@@ -99,7 +99,7 @@ fn transmit(port: &AsyncFd<Socket>, frame: &[u8]) {
     let _ = port.get_ref().send(frame);
 }
 
-/// What happens to one frame.
+/// The treatment of one frame.
 #[derive(Clone, Copy, Default)]
 struct Fate {
     is_lost: bool,

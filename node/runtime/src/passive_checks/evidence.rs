@@ -2,7 +2,7 @@
 //!
 //! No rule has an absolute limit. A scan, a flood or a URL that fails everywhere raises the failure
 //! rate of all backends alike, so only a difference that chance cannot explain counts. There are two
-//! kinds of evidence: the backend fails several clients ([`Episode`]), or it has stopped serving anybody
+//! kinds of evidence: the backend fails several clients ([`Episode`]), or it has stopped serving any client
 //! ([`Outage`]).
 
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ const EPISODE_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_SIBLING_OUTCOMES: u64 = 20;
 /// Stalls count only if this share of the siblings' clients get a quick response.
 const MIN_QUICK_SHARE: f64 = 0.75;
-/// A backend must have served nobody for this long since its first failure or stall, which is counted
+/// A backend must have served no client for this long since its first failure or stall, which is counted
 /// after a second. Timeouts count only after this time too, because a short pause can cause them.
 pub(super) const MIN_OUTAGE_TIME: Duration = Duration::from_millis(3500);
 
@@ -177,7 +177,7 @@ impl Episode {
     }
 }
 
-/// The period in which a backend has shown one symptom, and has served nobody.
+/// The period in which a backend has shown one symptom, and has served no client.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Outage(Option<(Instant, Comparison)>);
 

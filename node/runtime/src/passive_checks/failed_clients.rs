@@ -1,6 +1,6 @@
 //! Tells the failures of many clients from those of one client.
 //!
-//! A backend may ban one client, or fail on one client's requests, and still serve everybody else.
+//! A backend may ban one client, or fail on one client's requests, and still serve all other clients.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -3,7 +3,7 @@
 //! | Evidence | The exclusion ends when |
 //! |---|---|
 //! | Clients and an extra check cannot reach the backend. | A check reaches it. |
-//! | The backend serves nobody. | It serves anybody, on trial or late. |
+//! | The backend serves no client. | It serves any client, on trial or late. |
 //! | The backend fails several clients. | It passes a trial. |
 //!
 //! The last two kinds also end if the failures spread to the siblings.
@@ -61,7 +61,7 @@ pub enum Cause {
         own: Tally,
         /// The siblings' outcomes in the same period.
         siblings: Tally,
-        /// Whether the only evidence is that the backend has served nobody for some time.
+        /// Whether the only evidence is that the backend has served no client for some time.
         serves_nobody: bool,
     },
 }

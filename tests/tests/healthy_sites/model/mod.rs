@@ -68,7 +68,7 @@ pub enum Stickiness {
     Persistence,
 }
 
-/// What the administrator configures. Everything else keeps Komainu's default.
+/// The administrator's settings. Everything else keeps Komainu's default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub mode: Mode,
