@@ -60,7 +60,8 @@ async fn review(
         review.warnings = validate(context, state, document, is_viewer, has_addresses).await?;
     }
     let mut side_effects = side_effect_warnings(state, change, document.as_ref());
-    if let Some(document) = document.as_ref().filter(|_| adds_settings) {
+    let may_reload_proxy = adds_settings || matches!(change, Change::ServiceRemove { .. });
+    if let Some(document) = document.as_ref().filter(|_| may_reload_proxy) {
         side_effects.extend(proxy_reload::reload_warning(context, state, document).await);
     }
     let trial = match document.as_ref().filter(|_| adds_settings && !is_viewer) {
