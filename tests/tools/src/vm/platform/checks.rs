@@ -17,6 +17,8 @@ use super::site::{
 
 /// Time limit for a condition, in an emulated VM on a busy host.
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(120);
+/// This many batches of requests, a second apart, exclude a backend that refuses, and raise the warning.
+const REQUEST_BATCHES_FOR_EXCLUSION: u32 = 7;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The port of the web server on the balancer.
 const LOCAL_PORT: u16 = 8088;
@@ -156,8 +158,13 @@ fn move_refused_connections(site: &Site, _: &str) -> Result<()> {
         let (target, backend) = ((vip(family), port).into(), format!("refusing-{mode}-{family}/closed"));
         let mut failures = Vec::new();
         wait(&format!("the exclusion of {backend}"), || {
+            // The refusals of one client address must last for some seconds, and a query of the status is
+            // slow in an emulated machine. The requests therefore come first, in several batches.
+            for _ in 0..REQUEST_BATCHES_FOR_EXCLUSION {
+                failures.extend(http::send_requests(site.client(), target, 10, CONDITION_TIMEOUT).failures);
+                std::thread::sleep(Duration::from_secs(1));
+            }
             let is_excluded = status(site)?.has_warning_for_subject("backend_excluded", &backend);
-            failures.extend(http::send_requests(site.client(), target, 20, CONDITION_TIMEOUT).failures);
             ensure!(is_excluded, "it still gets clients");
             Ok(())
         })?;
