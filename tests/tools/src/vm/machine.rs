@@ -144,6 +144,7 @@ pub struct VirtualMachine {
     kernel_arguments: &'static str,
     cpu_count: u32,
     memory_mib: u32,
+    has_instruction_clock: bool,
     running_qemu: Option<(Process, QmpConnection)>,
 }
 
@@ -162,6 +163,7 @@ impl VirtualMachine {
             kernel_arguments: "",
             cpu_count: 1,
             memory_mib: MEMORY_MIB,
+            has_instruction_clock: false,
             running_qemu: None,
         })
     }
@@ -169,6 +171,14 @@ impl VirtualMachine {
     /// Sets the number of CPUs and the memory size for the VM's next start.
     pub fn set_cpus_and_memory(&mut self, cpu_count: u32, memory_mib: u32) {
         (self.cpu_count, self.memory_mib) = (cpu_count, memory_mib);
+    }
+
+    /// Makes the clock of an emulated CPU advance with its instructions, from the VM's next start.
+    ///
+    /// The guest then has the same speed by its own clock on every host. Otherwise its periodic work
+    /// takes the whole CPU on a slow host, and its timeouts expire.
+    pub fn use_instruction_clock(&mut self) {
+        self.has_instruction_clock = matches!(self.accelerator, Accelerator::Emulation);
     }
 
     /// Sets the architecture and additional kernel arguments for the VM's next start.
@@ -211,6 +221,10 @@ impl VirtualMachine {
             "-m",
             &self.memory_mib.to_string(),
         ]);
+        if self.has_instruction_clock {
+            // An instruction takes 2 ns. The clock follows the real time while the CPU is idle.
+            command.args(["-icount", "shift=1,sleep=on"]);
+        }
         if let Some((kernel, initramfs)) = &self.files.kernel {
             command.arg("-kernel").arg(kernel).arg("-initrd").arg(initramfs);
             // Do not reboot after a kernel panic, so that the console log ends with the reason.

@@ -58,6 +58,7 @@ impl Guest {
         };
         let mut machine = VirtualMachine::new(host, vm_files, accelerator)?;
         machine.set_system(platform.architecture, KERNEL_ARGUMENTS);
+        machine.use_instruction_clock();
         machine.start()?;
         let guest = Guest { machine, admin_host: lab.host(ADMIN_HOST_NAME).clone(), shell };
         wait_for("the VM to boot", COMMAND_TIMEOUT, || guest.run("true").map_err(|e| format!("{e:#}")))
