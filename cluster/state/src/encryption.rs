@@ -7,8 +7,12 @@
 //! both sides must agree on are authenticated as associated data, so a heartbeat cannot be passed
 //! off as a response. The key identifies the cluster, so two clusters must not share one.
 //!
-//! Layout in bytes: version (1), kind (1), session (16), counter (8, big endian), ciphertext, tag
-//! (16).
+//! A virtual machine that is reverted together with its memory does repeat session and counter. Version
+//! 2 therefore mixes a keyed BLAKE2b hash of the message into the nonce, so that only equal messages
+//! share one. A node sends that version once every node can read it.
+//!
+//! Layout in bytes: version (1), kind (1), session (16), counter (8, big endian), hash (8, only in
+//! version 2), ciphertext, tag (16).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,9 +21,12 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use blake2::Blake2bMac;
+use blake2::digest::Mac;
+use blake2::digest::consts::U8;
 use chacha20poly1305::XNonce;
 use chacha20poly1305::aead::{Aead, Payload};
 
@@ -29,11 +36,18 @@ use crate::keyring::{Keyring, SECRET_LEN, Secret};
 /// Maximum number of bytes read from a key file, so that a wrong path cannot load a huge file into
 /// memory.
 const MAX_KEY_FILE_LEN: u64 = 64 << 10;
-const MESSAGE_FORMAT_VERSION: u8 = 1;
+const PLAIN_NONCE_VERSION: u8 = 1;
+const HASHED_NONCE_VERSION: u8 = 2;
+/// The replication format of the first release that reads messages of [`HASHED_NONCE_VERSION`].
+pub const FIRST_FORMAT_WITH_HASHED_NONCES: u8 = 10;
+const NONCE_HASH_LEN: usize = 8;
+/// The number of retired secrets with which a locked-out node is recognised. Each costs a decryption.
+const MAX_RETIRED_SECRETS_TRIED: usize = 16;
 const SESSION_ID_LEN: usize = 16;
 const HEADER_LEN: usize = 2 + SESSION_ID_LEN + 8;
-/// Number of bytes that encryption adds to a message.
-pub const ENCRYPTION_OVERHEAD: usize = HEADER_LEN + 16;
+const TAG_LEN: usize = 16;
+/// The largest number of bytes that encryption adds to a message.
+pub const ENCRYPTION_OVERHEAD: usize = HEADER_LEN + NONCE_HASH_LEN + TAG_LEN;
 /// Size of the replay window in messages. It far exceeds normal reordering and fits in one `u64`.
 const REPLAY_WINDOW_SIZE: u64 = 64;
 /// Maximum number of sessions in a [`ReplayGuard`]. Each restart of a peer adds one, and the least
@@ -43,7 +57,10 @@ const MAX_REPLAY_TRACKED_SESSIONS: usize = 256;
 /// This node's secrets. Clones share them, so a rotation reaches all of their users at once. The
 /// `Debug` output hides the values.
 #[derive(Clone)]
-pub struct ClusterKey(Arc<ArcSwap<Keyring>>);
+pub struct ClusterKey {
+    keyring: Arc<ArcSwap<Keyring>>,
+    hashes_nonces: Arc<AtomicBool>,
+}
 
 impl fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -110,12 +127,16 @@ impl ClusterKey {
 
     /// Creates a key from raw bytes, for tests and simulations.
     pub fn from_bytes(bytes: [u8; SECRET_LEN]) -> ClusterKey {
-        ClusterKey(Arc::new(ArcSwap::from_pointee(Keyring::new(Secret(bytes)))))
+        ClusterKey::from_keyring(Keyring::new(Secret(bytes)))
+    }
+
+    fn from_keyring(keyring: Keyring) -> ClusterKey {
+        ClusterKey { keyring: Arc::new(ArcSwap::from_pointee(keyring)), hashes_nonces: Arc::default() }
     }
 
     /// Returns the secrets as they are now.
     pub fn keyring(&self) -> Arc<Keyring> {
-        self.0.load_full()
+        self.keyring.load_full()
     }
 
     /// Writes `keyring` to the key file, and then starts to use it.
@@ -124,13 +145,13 @@ impl ClusterKey {
     /// The file cannot be written.
     pub fn replace_keyring(&self, keyring: Keyring, path: &Path) -> std::io::Result<()> {
         replace_file(path, keyring.to_text().as_bytes(), 0o600)?;
-        self.0.store(Arc::new(keyring));
+        self.keyring.store(Arc::new(keyring));
         Ok(())
     }
 
     /// Returns the contents of a key file, as printed by `komainu keygen`.
     pub fn to_text(&self) -> String {
-        self.0.load().to_text()
+        self.keyring.load().to_text()
     }
 
     /// Parses the contents of a key file.
@@ -138,7 +159,7 @@ impl ClusterKey {
     /// # Errors
     /// Returns a description of the problem.
     pub fn from_text(text: &str) -> Result<ClusterKey, &'static str> {
-        Keyring::from_text(text).map(|keyring| ClusterKey(Arc::new(ArcSwap::from_pointee(keyring))))
+        Keyring::from_text(text).map(ClusterKey::from_keyring)
     }
 
     /// Reads a key file.
@@ -183,7 +204,7 @@ impl ClusterKey {
     pub fn encrypt_stored_secret(&self, what: &str, plain: &[u8]) -> Result<Vec<u8>, KeyError> {
         let mut nonce = [0; NONCE_LEN];
         fill_random(&mut nonce)?;
-        let sealed = (self.0.load().current().cipher())
+        let sealed = (self.keyring.load().current().cipher())
             .encrypt(XNonce::from_slice(&nonce), Payload { msg: plain, aad: &stored_secret_aad(what) })
             .expect(
                 "encrypting a stored secret cannot fail, because it is far below the cipher's limit of \
@@ -197,7 +218,7 @@ impl ClusterKey {
     pub fn decrypt_stored_secret(&self, what: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
         let (aad, nonce) = (stored_secret_aad(what), XNonce::from_slice(nonce));
-        self.0
+        self.keyring
             .load()
             .all_secrets()
             .find_map(|secret| secret.cipher().decrypt(nonce, Payload { msg: body, aad: &aad }).ok())
@@ -230,14 +251,16 @@ pub enum MessageKind {
     FlowReport = 7,
     /// A notice that a process has exited (datagram).
     DeathNotice = 8,
+    /// A notice to a node that still uses a retired secret (datagram).
+    LockOut = 9,
 }
 
 impl MessageKind {
     fn from_byte(byte: u8) -> Option<MessageKind> {
         use MessageKind::{
-            DeathNotice, FlowReport, Flows, Heartbeat, RaftDatagram, RaftStream, Request, Response,
+            DeathNotice, FlowReport, Flows, Heartbeat, LockOut, RaftDatagram, RaftStream, Request, Response,
         };
-        [Heartbeat, RaftDatagram, RaftStream, Request, Response, Flows, FlowReport, DeathNotice]
+        [Heartbeat, RaftDatagram, RaftStream, Request, Response, Flows, FlowReport, DeathNotice, LockOut]
             .into_iter()
             .find(|&k| k as u8 == byte)
     }
@@ -313,26 +336,35 @@ impl MessageCipher {
 
     /// Returns the secret that encrypts the next message.
     pub fn current_secret(&self) -> Secret {
-        self.key.0.load().current()
+        self.key.keyring.load().current()
+    }
+
+    /// Sets whether every node reads hashed nonces. This applies to all ciphers with the same key.
+    pub fn set_hashed_nonces(&self, are_readable: bool) {
+        self.key.hashes_nonces.store(are_readable, Ordering::Relaxed);
     }
 
     /// Encrypts `plain`. `context` is additional associated data that both sides must know; it is
     /// not transmitted.
     pub fn encrypt(&self, kind: MessageKind, context: &[u8], plain: &[u8]) -> Vec<u8> {
-        let counter = self.nonce_counter.fetch_add(1, Ordering::Relaxed);
+        // A death notice is encrypted long before it is sent, and its receiver may be downgraded meanwhile.
+        let is_hashed = self.key.hashes_nonces.load(Ordering::Relaxed) && kind != MessageKind::DeathNotice;
+        let version = if is_hashed { HASHED_NONCE_VERSION } else { PLAIN_NONCE_VERSION };
+        let (counter, secret) = (self.nonce_counter.fetch_add(1, Ordering::Relaxed), self.current_secret());
         let mut out = Vec::with_capacity(plain.len() + ENCRYPTION_OVERHEAD);
-        out.extend_from_slice(&[MESSAGE_FORMAT_VERSION, kind as u8]);
+        out.extend_from_slice(&[version, kind as u8]);
         out.extend_from_slice(&self.session_id.0);
         out.extend_from_slice(&counter.to_be_bytes());
-        let aad = message_aad(kind, context);
-        let sealed = self
-            .current_secret()
-            .cipher()
-            .encrypt(XNonce::from_slice(&out[2..HEADER_LEN]), Payload { msg: plain, aad: &aad })
-            .expect(
-                "encrypting a message cannot fail, because it is far below the cipher's limit of 256 \
-                 GiB",
-            );
+        let mut aad = message_aad(version, kind, context);
+        if is_hashed {
+            let hash = nonce_hash(&secret, &[&out, &aad.len().to_be_bytes(), &aad, plain]);
+            out.extend_from_slice(&hash);
+            // Otherwise a changed session and a matching change of the hash would give the same nonce.
+            aad.extend_from_slice(&hash);
+        }
+        let sealed = secret.cipher().encrypt(&nonce_of(&out), Payload { msg: plain, aad: &aad }).expect(
+            "encrypting a message cannot fail, because it is far below the cipher's limit of 256 GiB",
+        );
         out.extend_from_slice(&sealed);
         out
     }
@@ -347,21 +379,31 @@ impl MessageCipher {
         context: &[u8],
         sealed: &[u8],
     ) -> Result<DecryptedMessage, DecryptError> {
-        match self.peek_kind(sealed)? {
-            k if k == kind => {}
-            _ => return Err(DecryptError::WrongKind),
+        if self.peek_kind(sealed)? != kind {
+            return Err(DecryptError::WrongKind);
         }
-        let (header, body) = sealed.split_at_checked(HEADER_LEN).ok_or(DecryptError::Malformed)?;
-        let aad = message_aad(kind, context);
-        let nonce = XNonce::from_slice(&header[2..]);
-        let open = |secret: &Secret| secret.cipher().decrypt(nonce, Payload { msg: body, aad: &aad }).ok();
-        let plain =
-            self.key.0.load().message_secrets().find_map(open).ok_or(DecryptError::AuthenticationFailed)?;
-        let session =
-            SessionId(header[2..2 + SESSION_ID_LEN].try_into().map_err(|_| DecryptError::Malformed)?);
-        let counter =
-            u64::from_be_bytes(header[2 + SESSION_ID_LEN..].try_into().map_err(|_| DecryptError::Malformed)?);
+        let keyring = self.key.keyring.load();
+        let plain = keyring.message_secrets().find_map(|secret| open(secret, kind, context, sealed));
+        let plain = plain.ok_or(DecryptError::AuthenticationFailed)?;
+        let (session, counter) = sealed[2..HEADER_LEN].split_at(SESSION_ID_LEN);
+        let session = SessionId(session.try_into().map_err(|_| DecryptError::Malformed)?);
+        let counter = u64::from_be_bytes(counter.try_into().map_err(|_| DecryptError::Malformed)?);
         Ok(DecryptedMessage { kind, sender_session_id: session, nonce_counter: counter, plaintext: plain })
+    }
+
+    /// Decrypts a message with one of the newest retired secrets, and returns that secret too. Such a
+    /// message proves only that its sender has missed a rotation.
+    pub fn decrypt_with_retired_secret(
+        &self,
+        kind: MessageKind,
+        context: &[u8],
+        sealed: &[u8],
+    ) -> Option<(ClusterKey, Vec<u8>)> {
+        let keyring = self.key.keyring.load();
+        let mut retired = keyring.retired_secrets().iter().take(MAX_RETIRED_SECRETS_TRIED);
+        retired.find_map(|secret| {
+            open(secret, kind, context, sealed).map(|plain| (ClusterKey::from_bytes(secret.0), plain))
+        })
     }
 
     /// Returns the kind in a message's header, without authenticating it.
@@ -369,17 +411,44 @@ impl MessageCipher {
     /// # Errors
     /// The header is invalid or has an unsupported version.
     pub fn peek_kind(&self, sealed: &[u8]) -> Result<MessageKind, DecryptError> {
-        match sealed {
-            [MESSAGE_FORMAT_VERSION, kind, ..] if sealed.len() >= ENCRYPTION_OVERHEAD => {
-                MessageKind::from_byte(*kind).ok_or(DecryptError::WrongKind)
-            }
-            _ => Err(DecryptError::Malformed),
-        }
+        let (header, _) = split_header(sealed).ok_or(DecryptError::Malformed)?;
+        MessageKind::from_byte(header[1]).ok_or(DecryptError::WrongKind)
     }
 }
 
-fn message_aad(kind: MessageKind, context: &[u8]) -> Vec<u8> {
-    [b"komainu", &[MESSAGE_FORMAT_VERSION, kind as u8][..], context].concat()
+/// Splits a message into its header, and its ciphertext with the tag.
+fn split_header(sealed: &[u8]) -> Option<(&[u8], &[u8])> {
+    let header_len = match *sealed.first()? {
+        PLAIN_NONCE_VERSION => HEADER_LEN,
+        HASHED_NONCE_VERSION => HEADER_LEN + NONCE_HASH_LEN,
+        _ => return None,
+    };
+    sealed.split_at_checked(header_len).filter(|(_, body)| body.len() >= TAG_LEN)
+}
+
+fn open(secret: &Secret, kind: MessageKind, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    let (header, body) = split_header(sealed)?;
+    let mut aad = message_aad(header[0], kind, context);
+    aad.extend_from_slice(&header[HEADER_LEN..]);
+    secret.cipher().decrypt(&nonce_of(header), Payload { msg: body, aad: &aad }).ok()
+}
+
+/// Returns the session and the counter of a header, with its hash mixed into the session.
+fn nonce_of(header: &[u8]) -> XNonce {
+    let mut nonce = *XNonce::from_slice(&header[2..HEADER_LEN]);
+    nonce.iter_mut().zip(&header[HEADER_LEN..]).for_each(|(byte, hash)| *byte ^= hash);
+    nonce
+}
+
+fn nonce_hash(secret: &Secret, parts: &[&[u8]]) -> [u8; NONCE_HASH_LEN] {
+    let mut hasher = Blake2bMac::<U8>::new_with_salt_and_personal(Some(&secret.0), &[], b"komainu nonce")
+        .expect("the key and the label are shorter than BLAKE2b allows");
+    parts.iter().for_each(|part| hasher.update(part));
+    hasher.finalize().into_bytes().into()
+}
+
+fn message_aad(version: u8, kind: MessageKind, context: &[u8]) -> Vec<u8> {
+    [b"komainu", &[version, kind as u8][..], context].concat()
 }
 
 fn fill_random(into: &mut [u8]) -> Result<(), KeyError> {
@@ -459,12 +528,31 @@ mod tests {
     fn encrypted_message_round_trips() {
         let (a, b) = (test_cipher(1), test_cipher(1));
         let sealed = a.encrypt(MessageKind::Heartbeat, b"x", b"hello");
-        assert_eq!(sealed.len(), 5 + ENCRYPTION_OVERHEAD);
+        assert_eq!(sealed.len(), 5 + HEADER_LEN + TAG_LEN);
         let opened = b.decrypt(MessageKind::Heartbeat, b"x", &sealed).expect("opens");
         assert_eq!(
             (opened.plaintext.as_slice(), opened.sender_session_id, opened.nonce_counter),
             (&b"hello"[..], a.session_id(), 0)
         );
+    }
+
+    #[test]
+    fn reverted_cipher_uses_another_nonce_for_another_message() {
+        let (sender, receiver) = (test_cipher(1), test_cipher(1));
+        sender.set_hashed_nonces(true);
+        let [first, second] = [b"lease for lb1", b"lease for lb2"].map(|plain| {
+            sender.nonce_counter.store(7, Ordering::Relaxed);
+            let sealed = sender.encrypt(MessageKind::Heartbeat, b"x", plain);
+            let opened = receiver.decrypt(MessageKind::Heartbeat, b"x", &sealed).unwrap();
+            assert_eq!((&opened.plaintext[..], opened.sender_session_id), (&plain[..], sender.session_id()));
+            sealed
+        });
+        // With one nonce, the equal parts of the messages would have equal ciphertexts.
+        assert_ne!(split_header(&first).unwrap().1[..12], split_header(&second).unwrap().1[..12]);
+
+        let mut in_other_session = first;
+        [2, HEADER_LEN].into_iter().for_each(|at| in_other_session[at] ^= 1);
+        assert!(receiver.decrypt(MessageKind::Heartbeat, b"x", &in_other_session).is_err());
     }
 
     #[test]

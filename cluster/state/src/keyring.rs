@@ -119,6 +119,11 @@ impl Keyring {
         std::iter::once(&self.current).chain(&self.accepted)
     }
 
+    /// Returns the secrets that decrypt only stored data, newest first.
+    pub(crate) fn retired_secrets(&self) -> &[Secret] {
+        &self.retired
+    }
+
     /// Returns all secrets, starting with the current one.
     pub fn all_secrets(&self) -> impl Iterator<Item = &Secret> {
         self.message_secrets().chain(&self.retired)
