@@ -77,6 +77,7 @@ mod pool;
 mod pool_records;
 pub mod readiness;
 mod receiver;
+mod reconcile;
 mod relaxed_rules;
 mod renamed_groups;
 mod revocations;

@@ -74,8 +74,21 @@ impl Lineage {
         other.newest_change().is_none_or(|id| self.contains(id))
     }
 
-    pub(super) fn contains(&self, id: ChangeId) -> bool {
+    /// Returns whether this lineage has the change `id`.
+    pub fn contains(&self, id: ChangeId) -> bool {
         self.changes.iter().rev().any(|known| *known == id)
+    }
+
+    /// Returns the changes after the newest one that `other` has too, or `None` if there is no such change.
+    pub(super) fn changes_since_fork_from(&self, other: &Lineage) -> Option<Vec<ChangeId>> {
+        let known: BTreeSet<&ChangeId> = other.changes.iter().collect();
+        let fork = self.changes.iter().rposition(|id| known.contains(id))?;
+        Some(self.changes.range(fork + 1..).copied().collect())
+    }
+
+    /// Returns whether older changes may have been dropped.
+    pub(super) fn is_full(&self) -> bool {
+        self.changes.len() >= MAX_LINEAGE_CHANGES
     }
 
     /// Returns whether this lineage has a change of `access` that `other` lacks.

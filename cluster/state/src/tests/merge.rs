@@ -39,7 +39,8 @@ fn diverge() -> (TestStateMachine, TestStateMachine) {
 }
 
 fn merge(cluster: &mut TestStateMachine, node: &TestStateMachine) -> bool {
-    let (offered, lineage) = (Box::new(node.state.to_saved_state()), cluster.state.lineage.clone());
+    let offered = Box::new(cluster.state.reconcile(SENDER, node.state.to_saved_state(), cluster.wall_ms));
+    let lineage = cluster.state.lineage.clone();
     cluster.apply_ok(Change::Merge { node: SENDER, offered, lineage }).changed
 }
 
@@ -195,4 +196,63 @@ fn lineage_of_a_state_from_an_earlier_release_is_derived_from_its_events() {
         .for_each(|n| cluster.set_health("be2", if n % 2 == 0 { Health::Down } else { Health::Up }));
     assert!(!older.lineage.includes(&without_lineage(&cluster.state).lineage));
     assert!(older.has_same_settings(&without_lineage(&cluster.state)));
+}
+
+fn set_admin(backend: &str, admin: AdminState) -> Change {
+    Change::BackendAdmin { service: "web".into(), backend: backend.into(), admin, deadline_ms: None }
+}
+
+#[test]
+fn drains_of_either_side_are_replayed_onto_the_other_sides_changes() {
+    for leader_is_outdated in [true, false] {
+        let (mut outdated, _) = diverge();
+        outdated.apply_ok(Change::NodeDrain { node: SENDER, drained: true });
+        let mut newer = outdated.clone();
+        newer.state.index += 1 << 32;
+        newer.apply_ok(add_service("mail", 25));
+        newer.apply_ok(set_admin("be2", AdminState::Disabled));
+        outdated.apply_ok(Change::NodeDrain { node: SENDER, drained: false });
+        outdated.apply_ok(set_admin("be1", AdminState::Draining));
+        let (mut cluster, node) = if leader_is_outdated { (outdated, newer) } else { (newer, outdated) };
+        assert!(merge(&mut cluster, &node) && !merge(&mut cluster, &node));
+        assert!(cluster.state.conflicts.is_empty() && cluster.state.drained.is_empty());
+        assert!(cluster.state.services.iter().any(|service| service.config.name == "mail"));
+        let admin_states = ["be1", "be2", "be3"].map(|name| cluster.backend_named(name).admin);
+        assert_eq!(admin_states, [AdminState::Draining, AdminState::Disabled, AdminState::Enabled]);
+        assert_eq!(cluster.state.events.iter().filter(|e| e.data.code() == "node_enabled").count(), 1);
+    }
+}
+
+#[test]
+fn contrary_drains_and_drains_beside_other_changes_are_a_conflict() {
+    for other in [set_admin("be2", AdminState::Disabled), add_user("dee")] {
+        let (mut cluster, mut node) = diverge();
+        node.apply_ok(add_service("mail", 25));
+        node.apply_ok(set_admin("be2", AdminState::Draining));
+        cluster.apply_ok(set_admin("be1", AdminState::Draining));
+        cluster.apply_ok(other);
+        assert!(merge(&mut cluster, &node));
+        assert!(matches!(&cluster.state.conflicts[..], [kept] if !kept.is_reviewed));
+    }
+}
+
+#[test]
+fn state_that_is_older_than_the_whole_lineage_stays_active_only_if_it_was_changed() {
+    let (cluster, mut node) = diverge();
+    for number in 0..=crate::limits::MAX_LINEAGE_CHANGES {
+        node.apply_ok(Change::NodeDrain { node: SENDER, drained: number % 2 == 1 });
+        node.apply_ok(Change::NodeDrain { node: NodeId(1), drained: number % 2 == 1 });
+    }
+    node.apply_ok(add_service("mail", 25));
+    for is_changed in [false, true] {
+        let mut cluster = cluster.clone();
+        let member = test_cluster_member(1, Role::Balancer);
+        cluster.state.enter_standalone(2, member, crate::StandaloneCause::PeerLost, cluster.wall_ms);
+        if is_changed {
+            cluster.apply_ok(add_user("dee"));
+        }
+        assert!(merge(&mut cluster, &node) && !merge(&mut cluster, &node));
+        let has_mail = cluster.state.services.iter().any(|service| service.config.name == "mail");
+        assert_eq!((has_mail, cluster.state.conflicts[0].is_reviewed), (!is_changed, !is_changed));
+    }
 }
