@@ -326,7 +326,7 @@ soak: ## run a cluster under traffic and CPU load for MINUTES (10) and check for
 
 sim: setup ## run SEEDS (10000) cluster simulations from SEED (1), further runs of pairs, diverging histories and second faults, and every ordered pair of faults; MUTATE=1 also checks that breaking each safety rule is detected
 	cargo run --release --package komainu-cluster-sim -- \
-	  --seeds $(SEEDS) --first $(SEED) --cells $(if $(MUTATE),--mutate) $(ARGS)
+	  --seeds $(SEEDS) --first $(SEED) --cells --shutdowns --reboots $(if $(MUTATE),--mutate) $(ARGS)
 
 model: ## check the model of standalone mode with Spin, with and without each rule
 	@deploy/setup.sh model

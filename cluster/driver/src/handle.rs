@@ -26,6 +26,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_BYTES_PER_EXTRA_SECOND: usize = 256 << 10;
 /// The delay before a proposed change is retried, which is about half an election timeout.
 const RETRY_DELAY: Duration = Duration::from_millis(60);
+const BUSY_LEADER_MESSAGE: &str = "the leader accepts no change at the moment, for example because it is waiting for \
+    the newer state of a returning node. Nothing was changed; try again in half a minute";
 /// Timeout of a query to another node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -414,7 +416,12 @@ impl ClusterHandle {
                     }
                     leader = None;
                 }
-                Err(RequestError::Busy) => leader = None,
+                Err(RequestError::Busy) => {
+                    if !lost {
+                        last = ProposeError::InvalidState(BUSY_LEADER_MESSAGE.to_owned());
+                    }
+                    leader = None;
+                }
             }
             if self.cluster_view_watch.has_changed().is_err() {
                 return Err(if lost { ProposeError::Timeout } else { ProposeError::Stopping });

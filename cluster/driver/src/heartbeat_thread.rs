@@ -34,6 +34,7 @@ use super::stalls::{StallCounters, StallDetector};
 use super::waker::Waker;
 use crate::death_notice::{DeathNoticeDatagram, DeathNoticeMemory, RETRANSMIT_DELAYS_MS};
 use crate::lock::lock_or_panic;
+use crate::lock_out::{self, LockOutNotices};
 
 /// Maximum size of a received datagram. A heartbeat has 1200 bytes and a vote far fewer.
 const MAX_DATAGRAM_LEN: usize = 2048;
@@ -77,6 +78,14 @@ pub(super) struct HeartbeatThread {
     pub(super) death_notice: Option<(Arc<DeathNoticeMemory>, MessageCipher)>,
 }
 
+/// What the thread remembers of the datagrams that it has received.
+#[derive(Default)]
+struct Reception {
+    /// The guards for heartbeats and for Raft messages.
+    replay_guards: [ReplayGuard; 2],
+    lock_out_notices: LockOutNotices,
+}
+
 impl HeartbeatThread {
     /// Runs until `stop_flag` is set, then revokes all leases of the data path.
     pub(super) fn run(self) {
@@ -88,7 +97,7 @@ impl HeartbeatThread {
             tracing::warn!("{note}");
         }
         lock_or_panic(&self.warnings).extend(notes);
-        let mut guards = [ReplayGuard::default(), ReplayGuard::default()];
+        let mut reception = Reception::default();
         let mut buffer = [0; MAX_DATAGRAM_LEN];
         let mut watch = StallDetector::new(&self.stall_counters, self.lease_duration);
         let mut deadline = clock::monotonic_now();
@@ -100,7 +109,7 @@ impl HeartbeatThread {
                 prepared.inspect(|notice| self.store_death_notice(notice));
             }
             let (due, began) = (deadline, clock::monotonic_now());
-            deadline = self.run_iteration(&mut guards, &mut buffer);
+            deadline = self.run_iteration(&mut reception, &mut buffer);
             let now = clock::monotonic_now();
             if let Some(time) = watch.record_loop_iteration(due, began, now) {
                 let _ = self.raft_event_sender.try_send(Event::HeartbeatStalled(time));
@@ -122,20 +131,16 @@ impl HeartbeatThread {
         }
         // Send a final heartbeat to announce that this node is stepping down. Do so even if the
         // node had no groups or leadership to hand over.
-        self.run_iteration(&mut guards, &mut buffer);
+        self.run_iteration(&mut reception, &mut buffer);
         self.revoke_leases();
         self.send_death_notice();
     }
 
     /// Handles received datagrams and expired timers. Returns the next deadline.
-    fn run_iteration(
-        &self,
-        guards: &mut [ReplayGuard; 2],
-        buffer: &mut [u8],
-    ) -> komainu_state::time::Instant {
+    fn run_iteration(&self, reception: &mut Reception, buffer: &mut [u8]) -> komainu_state::time::Instant {
         for _ in 0..MAX_DATAGRAMS_PER_BATCH {
             match self.socket.recv_from(buffer) {
-                Ok((len, source)) => _ = self.handle_datagram(guards, source, &buffer[..len]),
+                Ok((len, source)) => _ = self.handle_datagram(reception, source, &buffer[..len]),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
                 // This is an ICMP error for an earlier datagram. It can be ignored, because missing
                 // heartbeats also show that the peer is down.
@@ -145,7 +150,7 @@ impl HeartbeatThread {
         if let Some(path) = self.backup_route.as_ref().map(|route| &route.path) {
             for _ in 0..MAX_DATAGRAMS_PER_BATCH {
                 let Some((len, station)) = path.receive(buffer) else { break };
-                if self.handle_datagram(guards, BACKUP_PATH_PLACEHOLDER_ADDRESS, &buffer[..len]) {
+                if self.handle_datagram(reception, BACKUP_PATH_PLACEHOLDER_ADDRESS, &buffer[..len]) {
                     path.record_peer_mac(station);
                 }
             }
@@ -204,16 +209,31 @@ impl HeartbeatThread {
 
     /// Handles one datagram. Returns true if the datagram is authentic and addressed to this node.
     /// Duplicates also return true.
-    fn handle_datagram(&self, guards: &mut [ReplayGuard; 2], source: SocketAddr, sealed: &[u8]) -> bool {
-        let Ok(kind @ (MessageKind::Heartbeat | MessageKind::RaftDatagram | MessageKind::DeathNotice)) =
-            self.cipher.peek_kind(sealed)
+    fn handle_datagram(&self, reception: &mut Reception, source: SocketAddr, sealed: &[u8]) -> bool {
+        let Ok(
+            kind @ (MessageKind::Heartbeat
+            | MessageKind::RaftDatagram
+            | MessageKind::DeathNotice
+            | MessageKind::LockOut),
+        ) = self.cipher.peek_kind(sealed)
         else {
             return false;
         };
         let Ok(opened) = self.cipher.decrypt(kind, &receiver_aad(self.local_node_id), sealed) else {
-            self.diagnose_undecryptable(kind, source, sealed);
+            if kind == MessageKind::Heartbeat {
+                self.diagnose_undecryptable(source, sealed);
+                self.lock_out_sender(&mut reception.lock_out_notices, source, sealed);
+            }
             return false;
         };
+        if kind == MessageKind::LockOut {
+            if let Some(instance_id) = lock_out::decode_notice(&opened.plaintext) {
+                let mut lease_core = self.lease_core.lock();
+                lease_core.handle_lock_out(instance_id, clock::monotonic_now());
+                self.process_outputs(lease_core);
+            }
+            return true;
+        }
         if kind == MessageKind::DeathNotice {
             // An exit notification needs no replay protection, because a process that has exited
             // never comes back.
@@ -224,7 +244,7 @@ impl HeartbeatThread {
             }
             return true;
         }
-        let guard = &mut guards[usize::from(kind == MessageKind::RaftDatagram)];
+        let guard = &mut reception.replay_guards[usize::from(kind == MessageKind::RaftDatagram)];
         if guard.accept_unless_replayed(&opened).is_err() {
             return true;
         }
@@ -261,17 +281,15 @@ impl HeartbeatThread {
 
     /// Diagnoses why a known node's heartbeat cannot be decrypted. Without this, operators would
     /// only see an unreachable node.
-    fn diagnose_undecryptable(&self, kind: MessageKind, source: SocketAddr, sealed: &[u8]) {
-        if kind != MessageKind::Heartbeat {
-            return;
-        }
+    fn diagnose_undecryptable(&self, source: SocketAddr, sealed: &[u8]) {
         let Some(node) =
             self.lease_core.lock().gossip().peer_needing_decrypt_diagnosis(source, clock::monotonic_now())
         else {
             return;
         };
-        let meant = (1..=MAX_NODE_ID_TO_TRY_DECRYPTING)
-            .find_map(|id| self.cipher.decrypt(kind, &receiver_aad(NodeId(id)), sealed).ok());
+        let meant = (1..=MAX_NODE_ID_TO_TRY_DECRYPTING).find_map(|id| {
+            self.cipher.decrypt(MessageKind::Heartbeat, &receiver_aad(NodeId(id)), sealed).ok()
+        });
         let rejection = match meant.map(|opened| Heartbeat::decode(&opened.plaintext)) {
             None => DecryptFailure::KeyMismatch,
             Some(Ok(beat)) if beat.from.node() == self.local_node_id => DecryptFailure::OwnId,
@@ -280,6 +298,19 @@ impl HeartbeatThread {
             Some(_) => return,
         };
         self.lease_core.lock().record_decrypt_failure(node, source, rejection, clock::monotonic_now());
+    }
+
+    /// Replies to a heartbeat with a retired secret. A witness does not, because it cannot serve instead.
+    fn lock_out_sender(&self, notices: &mut LockOutNotices, source: SocketAddr, sealed: &[u8]) {
+        if self.data_path.is_some()
+            && let Some((node, notice)) =
+                notices.reply_to(&self.cipher, self.local_node_id, sealed, clock::monotonic_now())
+        {
+            match self.backup_route.as_ref().filter(|_| source == BACKUP_PATH_PLACEHOLDER_ADDRESS) {
+                Some(route) => route.send(node, &notice),
+                None => _ = self.socket.send_to(&notice, source),
+            }
+        }
     }
 
     fn process_output(&self, output: Output) {

@@ -23,6 +23,7 @@ mod heartbeat_thread;
 mod last_good_writer;
 mod listener;
 mod lock;
+mod lock_out;
 pub mod node_names;
 mod observation_queue;
 pub mod own_ports;

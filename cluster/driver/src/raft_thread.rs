@@ -10,7 +10,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_protocol::consensus::{Output, PendingRequestId, RaftStateMachine, RaftTransport, RequestError};
 use komainu_state::CommandOutcome;
-use komainu_state::encryption::{MessageCipher, MessageKind};
+use komainu_state::encryption::{FIRST_FORMAT_WITH_HASHED_NONCES, MessageCipher, MessageKind};
 use komainu_state::time::Instant;
 use prost_raft::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -111,6 +111,9 @@ impl RaftThread {
             let (has_output, has_suspended_grants, is_quiet) = {
                 let lease_core = self.raft_core.lease_core();
                 let lease_core = lease_core.lock();
+                self.cipher.set_hashed_nonces(
+                    lease_core.gossip().can_every_peer_read(FIRST_FORMAT_WITH_HASHED_NONCES),
+                );
                 (
                     lease_core.has_output(),
                     lease_core.leader_status().has_suspended_lease_grants(),
@@ -289,7 +292,7 @@ impl RaftThread {
         while let Some(output) = self.raft_core.poll_output() {
             was_active |= !matches!(&output, Output::Send { message, .. } if is_raft_heartbeat(message));
             match output {
-                Output::Send { to, address, transport: via, message } => {
+                Output::Send { to, address, datagram_address, transport: via, message } => {
                     if matches!(via, RaftTransport::Datagram | RaftTransport::DatagramAndStream) {
                         let sealed = self.cipher.encrypt(
                             MessageKind::RaftDatagram,
@@ -298,7 +301,7 @@ impl RaftThread {
                         );
                         // Send errors count as packet loss: Raft retransmits the message if it is
                         // still needed.
-                        let _ = self.socket.send_to(&sealed, address);
+                        let _ = self.socket.send_to(&sealed, datagram_address);
                         if let Some(route) = &self.backup_route {
                             route.send(to, &sealed);
                         }

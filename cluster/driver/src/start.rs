@@ -123,7 +123,7 @@ fn start_with_store_and_sockets(
         raft_id_random_part: random_u64()?,
         two_node_partition_policy: settings.pair_settings.peer_loss_policy,
         no_quorum_policy: settings.pair_settings.no_quorum_policy,
-        absence_timeout: settings.timing.absence_timeout(),
+        absence_timeout: komainu_state::timing::ABSENCE_TIMEOUT,
         earlier_promise_duration: record_promise_duration(
             &settings.data_dir,
             settings.timing.min_election_timeout,

@@ -32,7 +32,7 @@ pub struct Config {
     pub two_node_partition_policy: TwoNodePartitionPolicy,
     /// The behaviour of this node without a quorum in a larger cluster.
     pub no_quorum_policy: NoQuorumPolicy,
-    /// This is [`Timing::absence_timeout`], except in the simulator, which shortens it.
+    /// This is [`komainu_state::timing::ABSENCE_TIMEOUT`], except in the simulator, which shortens it.
     pub absence_timeout: Duration,
     /// The longest promise that an earlier process of this node may have made.
     pub earlier_promise_duration: Duration,

@@ -85,6 +85,8 @@ pub struct OwnershipDirector {
     first_decision_at: Option<Instant>,
     /// Nodes that are being removed.
     leaving_nodes: BTreeSet<NodeId>,
+    /// Groups that get no owner, because another host answers for their VIPs.
+    withheld_groups: BTreeSet<GroupId>,
     /// The newest proposal for each group, and when it was made.
     last_proposals: BTreeMap<GroupId, (OwnershipProposal, Instant)>,
     /// For each node, the time of the last proposal to free its reserved addresses. An address may
@@ -159,6 +161,11 @@ impl OwnershipDirector {
         self.leaving_nodes = nodes;
     }
 
+    /// Sets the groups that get no owner, because another host answers for their VIPs.
+    pub fn set_withheld_groups(&mut self, groups: BTreeSet<GroupId>) {
+        self.withheld_groups = groups;
+    }
+
     /// Returns whether a node is being removed.
     pub fn is_leaving(&self, node: NodeId) -> bool {
         self.leaving_nodes.contains(&node)
@@ -181,9 +188,10 @@ impl OwnershipDirector {
         let mut out = Vec::new();
         for group in &state.groups {
             let candidates = self.candidates(group, &operational, now);
-            let candidates = self
+            let mut candidates = self
                 .readiness_based_owner_selector
                 .best_candidates(group, candidates, &drained, state, lease_core, now);
+            candidates.retain(|_| !self.withheld_groups.contains(&group.id));
             if let Some(change) =
                 self.decide_group_owner(group, state, &candidates, &mut load, lease_core, now)
             {

@@ -7,7 +7,7 @@
 //!
 //! - The peer has been unreachable on every path for longer than any lease that it could hold.
 //! - The arbiter, which is the gateway of the service network, responds.
-//! - No other machine answers for an address of the cluster.
+//! - No other machine answers for the VIPs. A claimed VIP withholds only its own group.
 //!
 //! A death notice rules out a partition. The survivor then skips the probe, and enters standalone
 //! mode as soon as its own lease and promise have expired.
@@ -24,9 +24,11 @@
 //! yields. That decides only which node leads: the other node rejoins and offers its state, so that
 //! none of its changes are lost.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use komainu_proto::domain::GroupId;
 use komainu_state::rules::SafetyRule;
 use komainu_state::time::Instant;
 use komainu_state::timing::Timing;
@@ -69,7 +71,7 @@ pub enum NoQuorumPolicy {
 
 /// The result of a probe of the service network. The probe checks whether the gateway responds and
 /// whether another host answers for the cluster's addresses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeResult {
     /// The time just before the first request was sent.
     pub started_at: Instant,
@@ -79,8 +81,8 @@ pub struct ProbeResult {
     pub request_sent: bool,
     /// Whether the gateway responded, or `None` if this node has no gateway.
     pub gateway_responded: Option<bool>,
-    /// An address of the cluster that another host answered for.
-    pub claimed_address: Option<IpAddr>,
+    /// The groups that another host may be serving, each with an address that the host answered for.
+    pub claimed_groups: BTreeMap<GroupId, IpAddr>,
 }
 
 /// Returns how long a peer must be unreachable before the survivor continues without it. By then

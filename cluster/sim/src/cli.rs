@@ -37,7 +37,9 @@ const USAGE: &str =
   --pairs      number of additional runs of a pair without a witness (default: a quarter of --seeds)
   --histories  number of additional runs in which histories diverge (default: a quarter of --seeds)
   --stories    number of additional runs that check the service while faults last (default: a tenth of --seeds)
-  --cells      also run every ordered pair of faults
+  --cells      also run every ordered pair of faults, and write the outcomes to cells.tsv
+  --shutdowns  also run fixed sequences in which several nodes stop, crash and boot
+  --reboots    also crash a node at every step of a reboot
   --cell       run only the pair of faults with this number, and print its transcript if it fails
   --threads    number of parallel runs (default: one per CPU)
   --out        directory for transcripts of failures (default: target/sim)
@@ -76,6 +78,8 @@ struct Options {
     story_count: u64,
     /// The first pair of faults to run, and the step to the next one.
     cells: Option<(usize, usize)>,
+    runs_shutdowns: bool,
+    runs_reboots: bool,
     thread_count: usize,
     output_dir: PathBuf,
     mutation_testing_enabled: bool,
@@ -96,9 +100,17 @@ pub fn main(args: impl Iterator<Item = String>) -> u8 {
     // Capture panic messages: a node's panic is a failure that is reported with its transcript.
     panic::set_hook(Box::new(|info| LAST_PANIC_MESSAGE.set(info.to_string().replace('\n', ": "))));
     let missed = if options.mutation_testing_enabled { run_mutation_tests(&options) } else { 0 };
-    let failed_cells = options
-        .cells
-        .map_or(Vec::new(), |(first, stride)| second_faults::enumerate(first, stride, options.thread_count));
+    let (threads, mut failed_cells) = (options.thread_count, Vec::new());
+    if let Some((first, stride)) = options.cells {
+        let matrix = (stride == 1).then(|| options.output_dir.join("cells.tsv"));
+        failed_cells = second_faults::enumerate(first, stride, threads, matrix.as_deref());
+    }
+    if options.runs_shutdowns {
+        failed_cells.extend(second_faults::run_sequences());
+    }
+    if options.runs_reboots {
+        failed_cells.extend(second_faults::crash_at_every_step(1, threads));
+    }
     failed_cells.iter().for_each(|failure| println!("{failure}"));
     let (failed, worst) = run_seeds(&options);
     let worst = worst.or((!failed_cells.is_empty()).then_some(ViolationKind::Liveness));
@@ -127,6 +139,8 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
         history_run_count: 0,
         story_count: 0,
         cells: None,
+        runs_shutdowns: false,
+        runs_reboots: false,
         thread_count: threads,
         output_dir: out,
         mutation_testing_enabled: false,
@@ -144,6 +158,8 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
             "--histories" => histories = Some(number(value()?)?),
             "--stories" => stories = Some(number(value()?)?),
             "--cells" => o.cells = Some((0, 1)),
+            "--shutdowns" => o.runs_shutdowns = true,
+            "--reboots" => o.runs_reboots = true,
             "--cell" => (o.cells, o.seed_count) = (Some((number(value()?)? as usize, usize::MAX)), 0),
             "--first" => o.first_seed = number(value()?)?,
             "--threads" => o.thread_count = number(value()?)?.clamp(1, 1024) as usize,

@@ -72,13 +72,25 @@ impl World {
 
     /// Stops a node's process after it has handed over its groups and its leadership.
     pub(super) fn stop_gracefully(&mut self, node: u64) -> Result<(), String> {
+        self.begin_graceful_stop(node)?;
+        let timeout =
+            self.machines[&node].timing.min_election_timeout.as_nanos() as SimTime * 2 + 10_000 * MS;
+        self.run_until(self.now + timeout, |w| w.has_stepped_down(node))?;
+        self.finish_graceful_stop(node)
+    }
+
+    pub(super) fn begin_graceful_stop(&mut self, node: u64) -> Result<(), String> {
         if let Some(p) = self.node_process(node) {
             p.lease_core.lock().update_local_status(|status| status.stepping_down = true);
         }
-        self.process_node_outputs(node)?;
-        let has_stepped_down =
-            |w: &World| w.node_process(node).is_none_or(|p| p.raft_core.has_stepped_down());
-        self.run_until(self.now + 10_000 * MS, has_stepped_down)?;
+        self.process_node_outputs(node)
+    }
+
+    pub(super) fn has_stepped_down(&self, node: u64) -> bool {
+        self.node_process(node).is_none_or(|p| p.raft_core.has_stepped_down())
+    }
+
+    pub(super) fn finish_graceful_stop(&mut self, node: u64) -> Result<(), String> {
         // The last heartbeats leave while the daemon closes its store.
         self.run_for(MS)?;
         self.kill_with_death_notice(node, 0);

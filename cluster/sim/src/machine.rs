@@ -14,7 +14,7 @@ use komainu_protocol::raft::{RaftId, StateCopy, StoreWrite};
 use komainu_protocol::store::{MemoryStore, Store};
 use komainu_state::api::{LeaseUpdate, NodeIdentity, SelfHealth};
 use komainu_state::time::Instant;
-use komainu_state::timing::Timing;
+use komainu_state::timing::{ABSENCE_TIMEOUT, Timing};
 
 use super::event::IncomingMessage;
 use super::flow_sync::FlowSyncState;
@@ -114,14 +114,14 @@ pub struct Machine {
 }
 
 /// A running probe of the service network. A node uses the probe to check on its peer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct RunningNetworkProbe {
     /// The start time on the node's own clock.
     pub started_at: Instant,
     /// The number of requests still to send.
     pub requests_left: u32,
-    /// A probed address for which another machine replied, if any.
-    pub address_claimed_by_another_machine: Option<std::net::IpAddr>,
+    /// The groups for which another machine has replied.
+    pub claimed_groups: BTreeSet<GroupId>,
 }
 
 /// A running process.
@@ -201,7 +201,7 @@ impl Machine {
             gateway_reachable: None,
             pair_policy: TwoNodePartitionPolicy::Safety,
             no_quorum_policy: NoQuorumPolicy::Wait,
-            absence_timeout: timing.absence_timeout(),
+            absence_timeout: ABSENCE_TIMEOUT,
             distance: 0,
             is_standalone_mode: false,
             left_standalone_mode_at: None,

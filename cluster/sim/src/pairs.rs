@@ -142,7 +142,7 @@ impl World {
         machine.service_network_probe = on.then_some(RunningNetworkProbe {
             started_at: began,
             requests_left: REQUESTS_PER_NETWORK_PROBE,
-            address_claimed_by_another_machine: None,
+            claimed_groups: BTreeSet::new(),
         });
         if on && idle {
             self.schedule_event(t + 1, Event::NetworkProbeStep { node, generation });
@@ -161,19 +161,21 @@ impl World {
             return Ok(());
         }
         let now = machine.now(t);
-        let Some(mut probe) = machine.service_network_probe else { return Ok(()) };
+        let Some(mut probe) = machine.service_network_probe.clone() else { return Ok(()) };
         if probe.requests_left > 0 {
             probe.requests_left -= 1;
-            let heard = !self.random.chance_ppm(self.network_and_disk_conditions.loss_ppm);
-            let answers = |(id, m): (&u64, &Machine)| {
-                let reached = !self.service_network.cut_links.contains(&(node, *id))
-                    && !self.service_network.cut_links.contains(&(*id, node));
-                *id != node
-                    && reached
-                    && m.data_path_leases.keys().any(|g| m.valid_lease_epoch(*g, t).is_some())
-            };
-            if heard && self.machines.iter().any(answers) {
-                probe.address_claimed_by_another_machine = Some(std::net::IpAddr::from([10, 1, 0, 1]));
+            if !self.random.chance_ppm(self.network_and_disk_conditions.loss_ppm) {
+                let network = &self.service_network;
+                let is_reached = |id: u64| {
+                    id != node
+                        && !network.cut_links.contains(&(node, id))
+                        && !network.cut_links.contains(&(id, node))
+                };
+                for (_, m) in self.machines.iter().filter(|(id, _)| is_reached(**id)) {
+                    let groups = m.data_path_leases.keys().filter(|g| m.valid_lease_epoch(**g, t).is_some());
+                    probe.claimed_groups.extend(groups);
+                }
+                probe.claimed_groups.extend(&network.groups_claimed_by_a_host);
             }
             let machine = self.machine(node);
             machine.service_network_probe = Some(probe);
@@ -189,16 +191,16 @@ impl World {
         machine.service_network_probe = Some(RunningNetworkProbe {
             started_at: now.monotonic,
             requests_left: REQUESTS_PER_NETWORK_PROBE,
-            address_claimed_by_another_machine: None,
+            claimed_groups: BTreeSet::new(),
         });
         let Some(p) = &mut machine.process else { return Ok(()) };
-        let (began, claimed) = (probe.started_at, probe.address_claimed_by_another_machine);
+        let with_address = |group: GroupId| (group, std::net::IpAddr::from([10, 1, group.0 as u8, 1]));
         let result = ProbeResult {
-            started_at: began,
+            started_at: probe.started_at,
             ended_at: now.monotonic,
             request_sent: true,
             gateway_responded: arbiter,
-            claimed_address: claimed,
+            claimed_groups: probe.claimed_groups.into_iter().map(with_address).collect(),
         };
         p.raft_core.handle_network_probe_result(result, now);
         self.schedule_event(t + 1, Event::NetworkProbeStep { node, generation });

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use komainu_proto::domain::GroupId;
+
 use super::time::SimTime;
 
 /// The state of the service network, which is the second path between the nodes of a pair.
@@ -13,6 +15,8 @@ pub struct ServiceNetwork {
     pub cut_links: BTreeSet<(u64, u64)>,
     /// The nodes that cannot reach the gateway.
     pub nodes_without_gateway: BTreeSet<u64>,
+    /// The groups for one of whose VIPs a host outside the cluster answers.
+    pub groups_claimed_by_a_host: BTreeSet<GroupId>,
     /// The time at which the two nodes last became mutually reachable.
     pub(super) pair_connected_since: Option<SimTime>,
     /// The time since which at least one of the two nodes has been able to hear the other.

@@ -44,7 +44,7 @@ pub const MAX_REASON_LEN: usize = 200;
 /// size, and bounds the size of a heartbeat.
 pub const MAX_MEMBERS: usize = 16;
 /// The number of administrators' changes whose IDs the state keeps. The state of a node that has
-/// missed more changes than this is kept as a conflict, although it is merely old.
+/// missed more changes than this cannot be shown to be merely old.
 pub const MAX_LINEAGE_CHANGES: usize = 4096;
 /// The maximum number of conflicting states that the cluster keeps. A further state waits on the
 /// disk of its node until an administrator has reviewed one of them.

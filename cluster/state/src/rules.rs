@@ -58,7 +58,7 @@ pub enum SafetyRule {
     ListenAfterStall,
 
     // These rules keep a balancer serving after a second fault.
-    /// A voter that stops cleanly or stays away loses its vote.
+    /// A voter loses its vote if it stays away, or if its clean stop would cost the quorum.
     TakeVote,
     /// A node that returns gets its vote back.
     ReturnVote,
@@ -76,7 +76,7 @@ pub enum SafetyRule {
     NearMajority,
     /// The only voter acknowledges a change after a present learner has stored it.
     SecondCopy,
-    /// The only voter of a larger cluster probes the service network after it restarts.
+    /// The only voter of a larger cluster passes the network check after it restarts.
     ProbeAsOnlyVoter,
     /// A removed node is neither admitted again nor continues alone.
     RemovedStaysOut,
@@ -96,7 +96,7 @@ pub enum SafetyRule {
     LocalHealth,
 
     // The remaining rules concern standalone mode and lost stores.
-    /// A node enters standalone mode only after a probe has found no other host on its VIPs.
+    /// A node that serves alone takes a group only after a probe has found no other host on its VIPs.
     ProbeFirst,
     /// The two nodes of a pair never start timelines with the same number.
     TimelineParity,

@@ -16,7 +16,7 @@ use super::receiver::Receiver;
 use super::user::User;
 
 /// The maximum number of administrators' events that a saved state keeps for the audit log.
-const MAX_SAVED_EVENTS: usize = 128;
+pub(super) const MAX_SAVED_EVENTS: usize = 128;
 
 /// Everything that administrators have set. Private keys and the settings of alert receivers stay
 /// encrypted. Each field is that of [`State`], unless its comment says otherwise.

@@ -33,8 +33,9 @@ pub const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_HEARTBEATS_PER_LEASE: u32 = 3;
 /// The lower limit of [`Timing::max_lease_gap`]. It allows for slow disk writes during an election.
 const MIN_TOLERATED_LEASE_GAP: Duration = Duration::from_secs(1);
-/// The lower limit of [`Timing::absence_timeout`].
-const MIN_ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a voter may be absent before it loses its vote. A reboot takes less time, so any two of
+/// three nodes remain a quorum during and after it.
+pub const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The timing settings for heartbeats, leases and elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -310,12 +311,6 @@ impl Timing {
             max_election_timeout: default.max_election_timeout * factor,
             ..default
         }
-    }
-
-    /// Returns how long a voter may be absent before it loses its vote. A node that crashes and
-    /// restarts within this time keeps its vote, so the cluster still survives the loss of any one node.
-    pub fn absence_timeout(&self) -> Duration {
-        MIN_ABSENCE_TIMEOUT.max(self.max_election_timeout * 4)
     }
 
     /// Returns how long an owner may be without a lease before it considers its group lost. This is

@@ -1,6 +1,7 @@
 //! Supports standalone mode. This module provides the second heartbeat path,
 //! and probes the service network. The cluster layer makes the decisions ([`komainu_protocol::pair`]).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
@@ -17,13 +18,17 @@ use komainu_packet::netlink;
 use komainu_packet::segment::{ArpNdpProbeResult, ArpNdpProber, Layer2DatagramSocket};
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::Warning;
-use komainu_proto::domain::{Announce, NodeId, Role};
+use komainu_proto::domain::{Announce, GroupId, NodeId, Role};
+use komainu_proto::network::same_prefix;
+use komainu_protocol::consensus::OnlyVoterObstacle;
 use komainu_protocol::pair::{NoQuorumPolicy, ProbeResult, TwoNodePartitionPolicy, network_probe_duration};
-use komainu_state::State;
 use komainu_state::time::Instant;
+use komainu_state::{GroupState, State};
 
 /// The delay before a service network probe is retried after a send error.
 const NETWORK_PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The pause between two probes of a node that serves and withholds some groups. That can last for days.
+const WITHHELD_GROUP_PROBE_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Returns whether the node file describes a balancer with exactly one peer. The file does not show
 /// the peer's role.
@@ -156,9 +161,13 @@ pub async fn serve_network_probe_requests(
         // Do not probe the VIPs on a routed fabric, where the network itself replies for every
         // address.
         let groups = state.groups.iter().filter(|_| service.fabric_type == Fabric::Switched);
+        let is_withholding = view.pair_status.only_voter_obstacle == Some(OnlyVoterObstacle::ClaimedGroups);
+        let groups =
+            groups.filter(|g| !is_withholding || view.pair_status.claimed_groups.contains_key(&g.id));
         let vips: Vec<IpAddr> = groups.flat_map(|g| g.config.vips.iter().copied()).collect();
         let gateway = arbiter_address(&config, &lane, state, &contact).ok();
-        let own = lane.links().into_iter().find(|l| l.name == service.interface).and_then(|l| l.mac);
+        let link = lane.links().into_iter().find(|l| l.name == service.interface);
+        let (own, subnets) = link.map(|link| (link.mac, link.addresses)).unwrap_or_default();
         let interface = service.interface.clone();
         let opened = probe.take();
         let began = boot_time_now();
@@ -176,7 +185,7 @@ pub async fn serve_network_probe_requests(
                     ended_at: boot_time_now(),
                     request_sent: true,
                     gateway_responded: gateway.map(|_| found.gateway_responded),
-                    claimed_address: found.conflicting_address.map(|(address, _)| address),
+                    claimed_groups: claimed_groups(state, &found.claimed_addresses, &subnets),
                 }
             }
             // Treat a send error as a failed probe, because a node that cannot probe the network
@@ -189,13 +198,34 @@ pub async fn serve_network_probe_requests(
                     ended_at: boot_time_now(),
                     request_sent: false,
                     gateway_responded: gateway.map(|_| false),
-                    claimed_address: None,
+                    claimed_groups: BTreeMap::new(),
                 }
             }
             Err(_) => return,
         };
         cluster.report_network_probe(result);
+        if is_withholding {
+            tokio::time::sleep(WITHHELD_GROUP_PROBE_INTERVAL).await;
+        }
     }
+}
+
+/// Returns the groups that another host may be serving, each with one of the `claimed` addresses.
+///
+/// The probe sees only the VIPs that are announced in the `subnets` of the service interface. A host that
+/// answers for any VIP may be the other balancer, which would serve the remaining groups too.
+fn claimed_groups(
+    state: &State,
+    claimed: &BTreeSet<IpAddr>,
+    subnets: &[(IpAddr, u8)],
+) -> BTreeMap<GroupId, IpAddr> {
+    let is_on_link = |vip: &IpAddr| subnets.iter().any(|(own, len)| same_prefix(*own, *vip, *len));
+    let claim = |group: &GroupState| {
+        let is_visible = group.config.announce != Announce::Route && group.config.vips.iter().any(is_on_link);
+        let own = group.config.vips.iter().find(|vip| claimed.contains(vip));
+        own.or(claimed.first().filter(|_| !is_visible)).map(|address| (group.id, *address))
+    };
+    state.groups.iter().filter_map(|group| claim(group)).collect()
 }
 
 fn boot_time_now() -> Instant {
@@ -205,12 +235,15 @@ fn boot_time_now() -> Instant {
 /// Returns the warnings about standalone mode, an unreachable peer and a missing arbiter.
 pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &str>) -> Vec<Warning> {
     let name = |node: NodeId| node_name(view, node);
-    let mut warnings = Vec::new();
-    let claimed = view.pair_status.last_network_probe.and_then(|s| s.claimed_address);
-    if let Some((solo, address)) =
-        view.state.solo.as_ref().zip(claimed).filter(|(s, _)| s.node == view.node.id)
-    {
-        warnings.push(Warning::StandaloneConflict { address: address.to_string(), term: solo.term });
+    let (status, mut warnings) = (&view.pair_status, Vec::new());
+    let state = view.state_copy.as_ref().unwrap_or(&view.state);
+    if status.is_locked_out {
+        return vec![Warning::LockedOut {}];
+    }
+    let claimed = status.claimed_groups.values().next().map(ToString::to_string);
+    let is_checking = status.only_voter_obstacle == Some(OnlyVoterObstacle::NetworkCheck);
+    if let Some((solo, address)) = view.state.solo.as_ref().zip(claimed.clone()).filter(|_| is_checking) {
+        warnings.push(Warning::StandaloneConflict { address, term: solo.term });
     } else if let Some(solo) = &view.state.solo {
         warnings.push(Warning::StandaloneMode {
             node: name(solo.node),
@@ -218,38 +251,47 @@ pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &st
             term: solo.term,
         });
     }
-    if let Ok(peer) = view.pair_status.peer {
-        let peer = other_node_names(view).unwrap_or_else(|| name(peer));
-        let status = &view.pair_status;
-        let available = match status.has_exactly_two_balancers {
-            true => status.policy == TwoNodePartitionPolicy::Availability,
-            false => status.no_quorum_policy == NoQuorumPolicy::Standalone,
-        };
-        let waits = !available || arbiter.is_err();
-        if let Some(advice) = arbiter.err().filter(|_| available) {
-            warnings.push(Warning::NoArbiter { reason: advice.to_owned() });
+    let Ok(peer) = status.peer else { return warnings };
+    let is_balancer = |node: &&NodeId| state.member(**node).is_some_and(|m| m.node.role == Role::Balancer);
+    let peer = name(*status.other_nodes.iter().find(is_balancer).unwrap_or(&peer));
+    if let Some(obstacle) = status.only_voter_obstacle {
+        warnings.extend(status.claimed_groups.iter().filter_map(|(group, address)| {
+            Some(Warning::GroupWithheld {
+                group: state.group(*group)?.config.name.clone(),
+                address: address.to_string(),
+            })
+        }));
+        if obstacle == OnlyVoterObstacle::Isolation || is_checking && status.gateway_responded == Some(false)
+        {
+            warnings.push(Warning::PeerAndGatewayLost { node: peer });
+        } else if is_checking && claimed.is_none() {
+            warnings.push(Warning::PeerLostProbing { node: peer });
         }
-        if view.pair_status.peer_unreachable_duration.is_some() {
-            let probe = view.pair_status.last_network_probe;
-            warnings.push(match probe {
-                _ if waits && !status.has_exactly_two_balancers => {
-                    Warning::AllVotersUnreachable { nodes: peer }
-                }
-                _ if waits => Warning::PeerLostWaiting { node: peer },
-                Some(ProbeResult { claimed_address: Some(address), .. }) => {
-                    Warning::PeerLostVipClaimed { node: peer, address: address.to_string() }
-                }
-                Some(ProbeResult { gateway_responded: Some(false), .. }) => {
-                    Warning::PeerAndGatewayLost { node: peer }
-                }
-                _ => Warning::PeerLostProbing { node: peer },
-            });
-        } else if status.is_quorum_lost {
-            let state = view.state_copy.as_ref().unwrap_or(&view.state);
-            let voters: Vec<&str> =
-                state.members.iter().filter(|m| m.voter).map(|m| m.node.name.as_str()).collect();
-            warnings.push(Warning::QuorumImpossible { voters: voters.join(", ") });
-        }
+        return warnings;
+    }
+    let available = match status.has_exactly_two_balancers {
+        true => status.policy == TwoNodePartitionPolicy::Availability,
+        false => status.no_quorum_policy == NoQuorumPolicy::Standalone,
+    };
+    let waits = !available || arbiter.is_err();
+    if let Some(advice) = arbiter.err().filter(|_| available) {
+        warnings.push(Warning::NoArbiter { reason: advice.to_owned() });
+    }
+    if status.peer_unreachable_duration.is_some() {
+        warnings.push(match claimed {
+            _ if waits && !status.has_exactly_two_balancers => {
+                Warning::AllVotersUnreachable { nodes: other_node_names(view).unwrap_or(peer) }
+            }
+            _ if waits => Warning::PeerLostWaiting { node: peer },
+            Some(address) => Warning::PeerLostVipClaimed { node: peer, address },
+            None if status.gateway_responded == Some(false) => Warning::PeerAndGatewayLost { node: peer },
+            None => Warning::PeerLostProbing { node: peer },
+        });
+    } else if status.is_quorum_lost {
+        let voters: Vec<&str> =
+            state.members.iter().filter(|m| m.voter).map(|m| m.node.name.as_str()).collect();
+        warnings.push(Warning::QuorumImpossible { voters: voters.join(", ") });
+        warnings.extend(claimed.map(|address| Warning::PeerLostVipClaimed { node: peer, address }));
     }
     warnings
 }
@@ -287,7 +329,7 @@ pub fn standalone_mode_risks(view: &ClusterView) -> Vec<String> {
             ),
         ]
     };
-    if let Some(address) = view.pair_status.last_network_probe.and_then(|s| s.claimed_address) {
+    if let Some(address) = view.pair_status.claimed_groups.values().next() {
         risks.push(format!(
             "another host responded for {address} a moment ago, so that address \
          appears to be in use"
@@ -315,13 +357,7 @@ mod tests {
         use komainu_protocol::consensus::TwoNodeClusterStatus;
         use komainu_state::api::NodeIdentity;
         let address = "192.0.2.1:7800".parse().unwrap();
-        let probe = probe.map(|(arbiter, claimed)| ProbeResult {
-            started_at: Instant(1),
-            ended_at: Instant(2),
-            request_sent: true,
-            gateway_responded: arbiter,
-            claimed_address: claimed.map(|a| a.parse().unwrap()),
-        });
+        let (gateway_responded, claimed) = probe.unwrap_or_default();
         let silent = Some(Duration::from_secs(3));
         ClusterView {
             state: Arc::default(),
@@ -342,7 +378,10 @@ mod tests {
                 peer: Ok(NodeId(2)),
                 other_nodes: vec![NodeId(2)],
                 peer_unreachable_duration: silent,
-                last_network_probe: probe,
+                gateway_responded,
+                claimed_groups: claimed.map(|a| (GroupId(1), a.parse().unwrap())).into_iter().collect(),
+                only_voter_obstacle: None,
+                is_locked_out: false,
             },
             warnings: Vec::new(),
             log_has_busy_backend: false,
@@ -384,6 +423,22 @@ mod tests {
             standalone_mode_risks(&cluster_view_without_peer(TwoNodePartitionPolicy::Safety, None)).len(),
             2
         );
+    }
+
+    #[test]
+    fn claim_concerns_its_own_group_and_those_that_the_probe_cannot_see() {
+        let group = |name: &str, vip: &str| format!("[[group]]\nname = \"{name}\"\nvips = [\"{vip}\"]\n");
+        let text = [group("a", "192.0.2.100"), group("b", "192.0.2.101"), group("c", "10.20.0.100")].concat();
+        let document = document::parse("services.toml", &text).unwrap().document;
+        let mut state = State::default();
+        let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
+        state.apply(1, &komainu_state::Command::from_leader(0, change)).unwrap();
+        let names = |claimed: &[IpAddr]| -> String {
+            let groups =
+                claimed_groups(&state, &claimed.iter().copied().collect(), &[([192, 0, 2, 1].into(), 24)]);
+            groups.keys().map(|id| state.group(*id).unwrap().config.name.as_str()).collect()
+        };
+        assert_eq!((names(&[]), names(&[[192, 0, 2, 101].into()])), (String::new(), "bc".to_owned()));
     }
 
     #[test]

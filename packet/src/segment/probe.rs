@@ -33,13 +33,12 @@ const MAX_STALE_FRAMES_TO_DISCARD: usize = 16_384;
 const MAX_FRAME_LEN: usize = 512;
 
 /// The result of probing a network.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ArpNdpProbeResult {
     /// Whether the gateway responded.
     pub gateway_responded: bool,
-    /// An address conflict: the probed address and the MAC address of the other host. That host
-    /// either answered for the address or announced it.
-    pub conflicting_address: Option<(IpAddr, Mac)>,
+    /// The probed addresses that another host answered for or announced.
+    pub claimed_addresses: BTreeSet<IpAddr>,
 }
 
 /// Sends ARP and neighbour discovery probes on one interface.
@@ -82,7 +81,7 @@ impl ArpNdpProber {
         let claims = self.send_probes(own, &all, timeout, usize::MAX)?;
         Ok(ArpNdpProbeResult {
             gateway_responded: gateway.is_some_and(|g| claims.contains_key(&g)),
-            conflicting_address: targets.iter().find_map(|a| Some((*a, *claims.get(a)?))),
+            claimed_addresses: targets.into_iter().filter(|address| claims.contains_key(address)).collect(),
         })
     }
 

@@ -206,6 +206,12 @@ catalogue! {
              that works, and then `sudo komainu setup --join CODE` on the locked-out node. Otherwise use the same \
              secret_file on both nodes, and restart the node that you changed.";
 
+        /// This node has missed a rotation of the secret, and a balancer has told it so.
+        LockedOut "locked_out" Warning [] {}
+            => "This node has missed a rotation of the cluster secret, so it does not serve or take over.",
+            "Run `komainu node invite NAME` on a balancer that works, and then `sudo komainu setup --join CODE` \
+             here. If the other balancers are lost, run `komainu node force` here.";
+
         /// `komainu secret rotate` was interrupted.
         SecretRotationUnfinished "secret_rotation_unfinished" Warning [] {}
             => "A rotation of the cluster secret was interrupted, so the old secret still admits nodes.",
@@ -272,8 +278,8 @@ catalogue! {
         /// Bring the peer back.
         StandaloneMode "standalone_mode" Warning [node] { node: String, since: String, term: u64 }
             => format!("Node {node} has been in standalone mode since {since}. It \
-                 forwards traffic and accepts configuration changes without its peer."),
-            "The peer rejoins automatically when it returns.";
+                 forwards traffic and accepts configuration changes without a quorum."),
+            "The mode ends by itself when the other nodes have returned.";
 
         /// Both nodes of a pair may have taken over (split brain), and this one stepped down.
         ///
@@ -281,7 +287,14 @@ catalogue! {
         StandaloneConflict "standalone_conflict" Warning [address] { address: String, term: u64 }
             => format!("This node was in standalone mode, but another host now responds \
                  for {address}. This node has stepped down to avoid a split brain."),
-            "If that host is this node's peer, repair the cluster network between the two nodes.";
+            "If that host is this node's peer, repair the cluster network between the two nodes. Otherwise remove \
+             the address from that host, or run `komainu node force` here.";
+
+        /// A balancer that serves alone has found another host on a VIP. It serves its other groups.
+        GroupWithheld "group_withheld" Warning [group] { group: String, address: String }
+            => format!("This node does not serve group {group}, because another host responds for {address}."),
+            "Remove the address from that host. If it is no balancer of this cluster, `komainu node force` \
+             serves the group anyway.";
 
         /// A balancer that may continue alone has no gateway to probe, so it cannot tell which node is
         /// partitioned.
@@ -307,18 +320,19 @@ catalogue! {
              here.";
 
         /// The peer still serves the VIP but its heartbeats are lost.
-        ///
-        /// Repair the cluster network.
         PeerLostVipClaimed "peer_lost_vip_claimed" Warning [node] { node: String, address: String }
             => format!("Peer {node} is unreachable, but another host responds for {address}, so this node does \
-                 not take over.");
+                 not take over."),
+            "Repair the cluster network. If that host is no balancer of this cluster, remove the address from it, \
+             or run `komainu node force` here.";
 
         /// This node has probably lost its network.
         ///
         /// Check this node's links.
         PeerAndGatewayLost "peer_and_gateway_lost" Warning [node] { node: String }
             => format!("Peer {node} and the gateway are both unreachable."),
-            "This node may be the one that is cut off, so it does not take over.";
+            "This node may be the one that is cut off, so it does not serve. If you are sure that no other \
+             balancer serves, run `komainu node force` here.";
 
         /// The peer has just stopped responding.
         ///

@@ -110,7 +110,10 @@ pub enum Output {
     Send {
         /// The receiving node.
         to: NodeId,
+        /// The destination of the stream.
         address: SocketAddr,
+        /// The destination of the datagram, which can differ behind NAT.
+        datagram_address: SocketAddr,
         /// Whether to send the message as a datagram, on the gRPC stream, or both.
         transport: RaftTransport,
         /// The message, whose `to` and `from` fields are Raft ids.

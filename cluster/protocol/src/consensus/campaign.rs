@@ -42,7 +42,7 @@ impl Campaign {
         if lease_core.gossip().winning_node_and_log_history().is_some()
             || lease_core.gossip().is_barred_from_voting()
             || lease_core.gossip().rival(replica.now.monotonic).is_some()
-            || solo.must_probe_before_resuming(replica)
+            || solo.must_probe_before_resuming(replica, lease_core)
             || quorum_loss::must_stand_aside(replica, lease_core)
         {
             return None;

@@ -3,6 +3,9 @@
 //! Safety (membership rule, see [`crate::lease`]): each configuration change affects one node, so
 //! every majority before the change overlaps every majority after it. The next change of voters
 //! waits until any lease based on the earlier configuration has expired.
+//!
+//! A single voter gains two others at once, through Raft's joint configuration. Its quorums consist of
+//! the former voter and a majority of the three, so they overlap the quorums of both sides.
 
 use std::time::Duration;
 
@@ -10,12 +13,12 @@ use komainu_proto::domain::NodeId;
 use komainu_state::rules::SafetyRule;
 use komainu_state::time::Instant;
 use komainu_state::{Change, Command, MAX_MEMBERS, Member};
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
 use super::leadership::Leadership;
 use super::replica::Replica;
 use super::standalone;
-use super::voters::{self, Seat};
+use super::voters::{self, Seat, VoteChange};
 use crate::gossip::PeerView;
 use crate::raft::RaftId;
 
@@ -50,6 +53,9 @@ impl Membership {
         {
             return;
         }
+        if replica.is_joint() {
+            return leave_joint_configuration(replica);
+        }
         let present: Vec<PeerView> = replica.lock_lease_state_machine().peers().filter(|p| p.alive).collect();
         let votes_can_move =
             voters::votes_can_move(&replica.applied_state, &replica.lock_lease_state_machine());
@@ -58,38 +64,32 @@ impl Membership {
             next_member_to_remove(replica, &present).filter(|id| !is_needed_for_quorum(&seats, *id))
         {
             let change = Change::MemberRemove { raft_id: id.0 };
-            return propose_conf_change(replica, ConfChangeType::RemoveNode, id, change);
+            return propose_conf_change(replica, ConfChangeType::RemoveNode, &[id], change);
         }
         let put = |p: &PeerView, voter| {
             let member =
                 Member { raft_id: p.raft_id.0, node: (*p.identity).clone(), voter, format: p.format };
             Change::MemberPut { member }
         };
-        let vote_change = match votes_can_move {
-            true => voters::next_vote_change(&seats, next_leader).and_then(|seat| {
-                let member = replica.applied_state.members.iter().find(|m| m.raft_id == seat.id.0)?;
-                Some((
-                    seat.id,
-                    !seat.is_voter,
-                    Change::MemberPut { member: Member { voter: !seat.is_voter, ..member.clone() } },
-                ))
-            }),
-            false => present
-                .iter()
-                .find(|p| should_promote_to_voter(replica, p))
-                .map(|p| (p.raft_id, true, put(p, true))),
-        };
-        match vote_change {
-            Some((id, true, change)) if may_promote(replica) => {
-                return propose_conf_change(replica, ConfChangeType::AddNode, id, change);
+        let can_promote_two = voters::can_promote_two(&replica.lock_lease_state_machine());
+        match voters::next_vote_change(&seats, next_leader, can_promote_two) {
+            Some(VoteChange::Promote(id, second)) if may_promote(replica) => {
+                let Some(change) = set_vote(replica, id, true) else { return };
+                let ids: Vec<RaftId> = std::iter::once(id).chain(second).collect();
+                return propose_conf_change(replica, ConfChangeType::AddNode, &ids, change);
             }
-            Some((id, false, change)) => {
-                return propose_conf_change(replica, ConfChangeType::AddLearnerNode, id, change);
+            Some(VoteChange::Demote(id)) => {
+                let Some(change) = set_vote(replica, id, false) else { return };
+                return propose_conf_change(replica, ConfChangeType::AddLearnerNode, &[id], change);
             }
             _ => {}
         }
+        let mut with_fixed_votes = present.iter().filter(|_| !votes_can_move && may_promote(replica));
+        if let Some(p) = with_fixed_votes.find(|p| should_promote_to_voter(replica, p)) {
+            return propose_conf_change(replica, ConfChangeType::AddNode, &[p.raft_id], put(p, true));
+        }
         if let Some(p) = present.iter().find(|p| should_admit_peer(replica, p)) {
-            return propose_conf_change(replica, ConfChangeType::AddLearnerNode, p.raft_id, put(p, false));
+            return propose_conf_change(replica, ConfChangeType::AddLearnerNode, &[p.raft_id], put(p, false));
         }
         let now = replica.now.monotonic;
         if self
@@ -206,11 +206,30 @@ fn next_member_list_update(replica: &Replica, present: &[PeerView]) -> Option<Ch
     })
 }
 
-fn propose_conf_change(replica: &mut Replica, kind: ConfChangeType, id: RaftId, change: Change) {
-    let mut single = ConfChangeSingle::default();
-    single.set_change_type(kind);
-    single.node_id = id.0;
-    let conf_change = ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() };
+/// Returns the change that records in the member list whether `id` votes.
+fn set_vote(replica: &Replica, id: RaftId, voter: bool) -> Option<Change> {
+    let member = replica.applied_state.members.iter().find(|m| m.raft_id == id.0)?;
+    Some(Change::MemberPut { member: Member { voter, ..member.clone() } })
+}
+
+/// Completes the promotion of two nodes. The first entry has recorded only one of them in the member list.
+fn leave_joint_configuration(replica: &mut Replica) {
+    let is_recorded =
+        |id: &RaftId| replica.applied_state.members.iter().any(|m| m.raft_id == id.0 && m.voter);
+    let change = replica.voters().find(|id| !is_recorded(id)).and_then(|id| set_vote(replica, id, true));
+    let context = change.map(|change| Command::from_leader(replica.now.unix_time_ms, change).encode());
+    let _ = replica.raft.propose_conf_change(context.unwrap_or_default(), ConfChangeV2::default());
+}
+
+fn propose_conf_change(replica: &mut Replica, kind: ConfChangeType, ids: &[RaftId], change: Change) {
+    let single = |id: &RaftId| ConfChangeSingle { change_type: kind.into(), node_id: id.0 };
+    // The `raft` crate would leave a joint configuration at once, while older leases are still valid.
+    let transition = if ids.len() > 1 { ConfChangeTransition::Explicit } else { ConfChangeTransition::Auto };
+    let conf_change = ConfChangeV2 {
+        transition: transition.into(),
+        changes: ids.iter().map(single).collect(),
+        ..ConfChangeV2::default()
+    };
     let command = Command::from_leader(replica.now.unix_time_ms, change).encode();
     // If the proposal fails, the next call finds the same change still due.
     let _ = replica.raft.propose_conf_change(command, conf_change);

@@ -28,8 +28,8 @@
 //!
 //! - **Promise rule.** Vote requests and campaigns reach Raft only after this node's promise has
 //!   expired, and every new term is reported to `LeaseStateMachine` (`campaign`).
-//! - **Membership rule.** The voters change by one node at a time, and at most once per minimum
-//!   election timeout (`membership`).
+//! - **Membership rule.** The quorums before and after a change of the voters overlap, and the voters
+//!   change at most once per minimum election timeout (`membership`).
 //! - **Epoch rule.** A leader may grant only after the first entry of its term is applied
 //!   (`raft_core`).
 //! - **Transfer rule.** `MsgTimeoutNow` is sent only after the leader has retired (`transfer`).
@@ -54,6 +54,7 @@
 //! | `health_states`, `initial_health` | the replicated health states of backends |
 //! | `bootstrap` | bootstrapping a new cluster |
 //! | `standalone`, `pair_status` | entering and leaving standalone mode |
+//! | `network_check` | the check that a balancer passes before it serves alone |
 //! | `state_copies` | copies of the state outside the log, and offering them to the leader |
 //! | `divergence` | logs that have diverged on one timeline, after a restore from backup |
 //! | `recovery` | continuing when too few stores are left for a quorum |
@@ -74,6 +75,7 @@ mod leadership;
 mod local_health;
 mod lost_entries;
 mod membership;
+mod network_check;
 mod pair_status;
 mod quorum_loss;
 mod raft_core;
@@ -87,7 +89,7 @@ mod voters;
 mod votes;
 
 pub use api::{ClockReading, Output, PendingRequestId, RaftTransport, Request, RequestError};
-pub use pair_status::TwoNodeClusterStatus;
+pub use pair_status::{OnlyVoterObstacle, TwoNodeClusterStatus};
 pub use raft_core::RaftStateMachine;
 pub use replica::StartError;
 pub(crate) use voters::votes_can_move;

@@ -1,11 +1,24 @@
 //! The status of this node's peers. It shows whether this node could continue without them in
 //! standalone mode.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use komainu_proto::domain::NodeId;
+use komainu_proto::domain::{GroupId, NodeId};
 
-use crate::pair::{NoQuorumPolicy, ProbeResult, TwoNodePartitionPolicy};
+use crate::pair::{NoQuorumPolicy, TwoNodePartitionPolicy};
+
+/// The reason why the only voter does not serve every group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnlyVoterObstacle {
+    /// It has restarted or stalled, and has not passed the network check.
+    NetworkCheck,
+    /// It reaches neither a member nor its gateway.
+    Isolation,
+    /// It leads, but withholds the groups that another host answers for.
+    ClaimedGroups,
+}
 
 /// This node's view of its only peer or, in a larger cluster, of all other nodes.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,8 +39,13 @@ pub struct TwoNodeClusterStatus {
     pub peer_unreachable_duration: Option<Duration>,
     /// Whether neither this node nor any node that it hears has had a quorum for some time.
     pub is_quorum_lost: bool,
-    /// The latest result of probing the service network.
-    pub last_network_probe: Option<ProbeResult>,
+    /// Whether the gateway responded to the latest probe of the service network.
+    pub gateway_responded: Option<bool>,
+    /// The groups that another host may be serving, each with an address that the host answers for.
+    pub claimed_groups: BTreeMap<GroupId, IpAddr>,
+    pub only_voter_obstacle: Option<OnlyVoterObstacle>,
+    /// Whether a balancer has reported that this node's secret is retired.
+    pub is_locked_out: bool,
 }
 
 impl TwoNodeClusterStatus {
@@ -43,19 +61,23 @@ impl TwoNodeClusterStatus {
             peer,
             other_nodes: Vec::new(),
             peer_unreachable_duration: None,
-            last_network_probe: None,
+            gateway_responded: None,
+            claimed_groups: BTreeMap::new(),
+            only_voter_obstacle: None,
+            is_locked_out: false,
         }
     }
 
     /// Returns whether the other nodes count as absent, so that an operator may force standalone mode.
     pub fn are_peers_absent(&self) -> bool {
-        self.peer_unreachable_duration.is_some() || self.is_quorum_lost
+        self.peer_unreachable_duration.is_some() || self.is_quorum_lost || self.only_voter_obstacle.is_some()
     }
 
     /// Returns whether two statuses are equal apart from their times and durations.
     pub fn equals_ignoring_time(&self, other: &TwoNodeClusterStatus) -> bool {
-        let found =
-            |s: &TwoNodeClusterStatus| s.last_network_probe.map(|s| (s.gateway_responded, s.claimed_address));
+        let found = |s: &TwoNodeClusterStatus| {
+            (s.gateway_responded, s.claimed_groups.clone(), s.only_voter_obstacle, s.is_locked_out)
+        };
         // With several peers, the peer whose heartbeat arrived last changes all the time, so ignore
         // that field.
         let peer =

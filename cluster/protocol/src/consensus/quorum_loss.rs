@@ -33,7 +33,9 @@ pub(super) fn lost_since(replica: &Replica, lease_core: &LeaseStateMachine) -> O
         Some(at) => at.saturating_add(timeout),
         None => replica.started_at.saturating_add(timeout.max(PEER_BOOT_TIMEOUT)),
     };
-    let at = stranded_since(replica, lease_core).map_or(at, |since| at.min(since.saturating_add(timeout)));
+    let stranded_since =
+        stranded_since(replica, lease_core).or(waits_for_sick_leader_since(replica, lease_core));
+    let at = stranded_since.map_or(at, |since| at.min(since.saturating_add(timeout)));
     let is_over = |at: Instant| replica.now.monotonic >= at;
     if !is_over(at)
         || replica.conf_state.voters == [replica.raft_id.0]
@@ -65,6 +67,18 @@ fn stranded_since(replica: &Replica, lease_core: &LeaseStateMachine) -> Option<I
         }
     });
     Some(Instant(now.0.saturating_sub(absences.min()?.as_nanos() as u64)))
+}
+
+/// Returns since when this node has been rejoining a leader that cannot serve now, with no other balancer
+/// in reach. The state may never get through that leader's failing network, and this node has a copy.
+fn waits_for_sick_leader_since(replica: &Replica, lease_core: &LeaseStateMachine) -> Option<Instant> {
+    if replica.cluster_id != 0 || replica.state_copies.best().is_none() {
+        return None;
+    }
+    let balancers: Vec<_> =
+        lease_core.peers().filter(|p| p.alive && p.identity.role == Role::Balancer).collect();
+    matches!(&balancers[..], [only] if only.is_leader && !only.health.can_serve())
+        .then_some(replica.started_at)
 }
 
 /// Returns whether this node's settings let it enter standalone mode without an operator.
@@ -117,7 +131,8 @@ pub(super) fn must_stand_aside(replica: &Replica, lease_core: &LeaseStateMachine
     };
     lease_core.gossip().self_health().gateway_reachable == Some(false)
         && replica.is_only_voter_of_several()
-        && replica.applied_state.solo.is_none()
+        && (replica.applied_state.solo.is_none()
+            || !replica.applied_state.is_pair() && !replica.conf_state.learners.is_empty())
         && may_continue_alone(replica)
         && replica.members().all(is_out_of_contact)
 }

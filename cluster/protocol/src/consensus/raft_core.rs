@@ -42,7 +42,7 @@ use super::votes::VoteTracker;
 use crate::config::Config;
 use crate::director::{OwnershipDecision, OwnershipDirector};
 use crate::lease::{AppliedMembership, AppliedState, SharedLease};
-use crate::lease::{GroupOwnerAssignment, LeaseStateMachine};
+use crate::lease::{GroupOwnerAssignment, GroupOwnership, LeaseStateMachine};
 use crate::pair::ProbeResult;
 use crate::raft::{RaftId, RestoredStore, StateCopies, StoreWrite};
 
@@ -415,7 +415,10 @@ impl RaftStateMachine {
         }
         self.run_until_idle();
         let last_index = self.replica.raft.raft.raft_log.last_index();
-        self.replica.update_store_status(|store| store.last_log_index = Some(last_index));
+        let newest_change = state_copies::change_that_leader_may_lack(&self.replica);
+        self.replica.update_store_status(|store| {
+            (store.last_log_index, store.change_that_leader_may_lack) = (Some(last_index), newest_change);
+        });
         divergence::check_peers(&self.replica);
         self.check_standalone_mode();
         self.offer_state_copies();
@@ -429,7 +432,7 @@ impl RaftStateMachine {
     /// Processes a result of the service network probe that [`Output::ProbeServiceNetwork`] started.
     pub fn handle_network_probe_result(&mut self, probe: ProbeResult, now: ClockReading) {
         self.replica.now = now;
-        self.standalone_tracker.record_probe(probe);
+        self.standalone_tracker.network_check.record_probe(probe);
         self.check_standalone_mode();
         self.run_until_idle();
     }
@@ -441,12 +444,12 @@ impl RaftStateMachine {
         self.replica.now = now;
         let ticket = self.requests.allocate_request_id();
         let me = self.replica.raft_id.node();
-        let needs_disk = !matches!(&request, Request::Command(command) if !is_administrators_change(command))
-            && !SafetyRule::NoChangeInMemory.is_disabled();
+        let is_change = !matches!(&request, Request::Command(command) if !is_administrators_change(command));
         let busy = self.leadership_transfer.is_in_progress()
             || self.requests.is_full()
             || self.replica.pending_writes.has_failed()
-            || self.bypasses_disk() && needs_disk;
+            || is_change && self.bypasses_disk() && !SafetyRule::NoChangeInMemory.is_disabled()
+            || is_change && state_copies::awaits_newer_state(&self.replica, self.leadership.leader_since);
         let accepted = match self.is_leader() {
             false => Err(RequestError::NotLeader { leader: self.leader().filter(|n| *n != me) }),
             true if busy => Err(RequestError::Busy),
@@ -467,7 +470,8 @@ impl RaftStateMachine {
     /// heartbeats.
     pub fn force_standalone(&mut self, who: &str, now: ClockReading) -> Result<CommandOutcome, RequestError> {
         self.replica.now = now;
-        standalone::check_may_force_standalone(&self.replica)?;
+        self.standalone_tracker.check_may_force(&self.replica)?;
+        self.replica.lock_lease_state_machine().end_lock_out();
         self.enter_standalone(StandaloneCause::Forced(who));
         let (index, revision) = (self.replica.applied_state.index, self.replica.applied_state.revision);
         self.run_until_idle();
@@ -837,8 +841,15 @@ impl RaftStateMachine {
         self.ownership_director.begin_term();
         self.health_states.clear_pending_proposals();
         let voters = self.voters().collect();
-        self.standalone_tracker.record_leadership();
-        self.replica.lock_lease_state_machine().start_leading(term, voters, now);
+        self.standalone_tracker.record_leadership(&self.replica);
+        let mut lease_core = self.replica.lock_lease_state_machine();
+        lease_core.start_leading(term, voters, now);
+        let withheld = self.standalone_tracker.network_check.withheld_groups();
+        for group in withheld.filter_map(|id| self.replica.applied_state.group(id)) {
+            lease_core
+                .revoke_group_lease(GroupOwnership { group: group.id, ownership_epoch: group.epoch }, now);
+        }
+        drop(lease_core);
         // Send the new leader's first proposals in the same message as the first log entry of its
         // term. This takes only one round trip and one fsync. Otherwise `raft` would send the first
         // entry alone and wait for a response.
@@ -916,6 +927,8 @@ impl RaftStateMachine {
             let leaving: BTreeSet<NodeId> =
                 self.replica.applied_state.leaving.iter().map(|l| l.node).collect();
             self.ownership_director.set_leaving_nodes(leaving);
+            self.ownership_director
+                .set_withheld_groups(self.standalone_tracker.network_check.withheld_groups().collect());
             let next_leader = self.next_leader();
             self.membership.propose_next_change(&mut self.replica, &mut self.leadership, next_leader);
             // A group that is taken from its owner stays without one until the new owner is committed.

@@ -61,7 +61,7 @@ fn peers_if_recovery_is_needed(replica: &Replica) -> Option<usize> {
         members.chain(configured.map(|p| p.id)).filter(|n| *n != me.node()).collect();
     let peers: Vec<PeerView> =
         lease_core.peers().filter(|p| p.alive && others.contains(&p.identity.id)).collect();
-    let own_vote = usize::from(replica.is_voter() && !lease_core.gossip().is_barred_from_voting());
+    let own_vote = (replica.is_voter() && !lease_core.gossip().is_barred_from_voting()).then_some(me.0);
     // Some voter has every committed entry, unless the voters were restored from backups. They can
     // then win no election, because the other members still hold that entry.
     let lacks_applied_entry = |id: RaftId| {
@@ -78,7 +78,9 @@ fn peers_if_recovery_is_needed(replica: &Replica) -> Option<usize> {
             && !peer.is_store_outdated
             && !divergence::has_diverged(replica, peer)
     };
-    let has_quorum = (own_vote + peers.iter().filter(can_vote).count()) * 2 > replica.conf_state.voters.len();
+    let votes: Vec<u64> = peers.iter().filter(can_vote).map(|p| p.raft_id.0).chain(own_vote).collect();
+    let has_quorum = votes.len() * 2 > replica.conf_state.voters.len()
+        && replica.conf_state.voters_outgoing.iter().all(|id| votes.contains(id));
     // A store ranks above a copy of the state, because a node without one cannot judge the votes.
     let rank = |peer: &PeerView| match peer.cluster_id {
         0 => (false, peer.state_copy_index.unwrap_or_default(), peer.identity.id),

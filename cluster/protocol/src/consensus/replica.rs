@@ -208,6 +208,12 @@ impl Replica {
         self.conf_state.voters == [self.raft_id.0] && self.applied_state.member_node_count() > 1
     }
 
+    /// Returns whether the voters are growing from one to three. A quorum then needs both the former
+    /// voter and a majority of the three.
+    pub(super) fn is_joint(&self) -> bool {
+        !self.conf_state.voters_outgoing.is_empty()
+    }
+
     /// Returns the applied state or, while this node has no store, its best copy of the state.
     pub(super) fn own_state(&self) -> Option<&Arc<State>> {
         match self.cluster_id {
@@ -298,7 +304,9 @@ impl Replica {
         let to = RaftId(message.to).node();
         let via = self.choose_transport(&message);
         if let Some(address) = self.address_of(to) {
-            self.outputs.push_back(Output::Send { to, address, transport: via, message });
+            let datagram_address =
+                self.lock_lease_state_machine().gossip().datagram_address(to).unwrap_or(address);
+            self.outputs.push_back(Output::Send { to, address, datagram_address, transport: via, message });
         }
     }
 

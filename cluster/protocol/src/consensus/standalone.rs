@@ -19,40 +19,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_proto::domain::{NodeId, Role};
-use komainu_state::StandaloneCause;
 use komainu_state::rules::SafetyRule;
 use komainu_state::time::Instant;
+use komainu_state::{Member, StandaloneCause};
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState};
 
-use super::api::{Output, RequestError};
-use super::pair_status::TwoNodeClusterStatus;
+use super::api::RequestError;
+use super::network_check::{NetworkCheck, Purpose};
+use super::pair_status::{OnlyVoterObstacle, TwoNodeClusterStatus};
 use super::quorum_loss;
 use super::replica::Replica;
 use crate::gossip::PeerView;
 use crate::lease::LeaseStateMachine;
-use crate::pair::{self, MAX_NETWORK_PROBE_AGE, PEER_BOOT_TIMEOUT, ProbeResult, TwoNodePartitionPolicy};
+use crate::pair::{self, PEER_BOOT_TIMEOUT, TwoNodePartitionPolicy};
 use crate::raft::RaftId;
 
 /// How long a peer must send heartbeats with an empty store before its old store is considered
 /// lost.
 const PEER_STORE_LOSS_TIMEOUT: Duration = Duration::from_millis(500);
+/// A balancer with a newer secret counts as running for this long after its last notice.
+const LOCK_OUT_NOTICE_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The state of entering, resuming or leaving standalone mode.
 #[derive(Debug, Default)]
 pub(super) struct StandaloneTracker {
-    /// The latest result of probing the service network.
-    last_network_probe: Option<ProbeResult>,
-    /// Whether probing of the service network is switched on.
-    is_probing: bool,
+    pub(super) network_check: NetworkCheck,
     /// The sequence number of the disk write that starts a new log history (timeline). The node
     /// does nothing in that timeline until the write is on disk.
     pub(super) standalone_start_write_seq: u64,
     /// The ID of the Raft log history that this node is about to start in standalone mode. The
     /// history starts once the write `standalone_start_write_seq` is on disk.
     pending_log_history_id: Option<u64>,
-    /// Whether this process has established that no other machine answers for the cluster's
-    /// addresses.
-    no_other_host_claims_vips: bool,
+    /// Set once this process may lead as the only voter. The value identifies the latest stall before
+    /// that, because a later one makes the node pass the network check again.
+    cleared_after_stall: Option<Instant>,
     /// Whether this node has just entered standalone mode, and so can start an election without
     /// waiting for a leader.
     pub(super) campaign_immediately: bool,
@@ -62,16 +62,26 @@ impl StandaloneTracker {
     /// Prepares to start a new Raft log history with the ID `timeline`. The node sends no message
     /// or heartbeat for that history until the write `base_write` is on disk. Otherwise a crash and
     /// restart could produce two different logs with the same ID.
-    pub(super) fn prepare_standalone_log_history(&mut self, timeline: u64, base_write: u64) {
+    pub(super) fn prepare_standalone_log_history(
+        &mut self,
+        replica: &Replica,
+        timeline: u64,
+        base_write: u64,
+    ) {
         self.standalone_start_write_seq = base_write;
-        self.no_other_host_claims_vips = true;
+        self.clear_for_leadership(replica);
         self.campaign_immediately = true;
         self.pending_log_history_id = Some(timeline);
     }
 
     /// Records that this node has been elected. It need not probe before it leads again.
-    pub(super) fn record_leadership(&mut self) {
-        (self.campaign_immediately, self.no_other_host_claims_vips) = (false, true);
+    pub(super) fn record_leadership(&mut self, replica: &Replica) {
+        self.campaign_immediately = false;
+        self.clear_for_leadership(replica);
+    }
+
+    fn clear_for_leadership(&mut self, replica: &Replica) {
+        self.cleared_after_stall = Some(replica.lock_lease_state_machine().last_stall_ended_at());
     }
 
     /// Takes the ID of the pending Raft log history, once that history's first write is on disk.
@@ -83,8 +93,9 @@ impl StandaloneTracker {
     /// Returns this node's view of its peers with regard to standalone mode, for display.
     pub(super) fn pair_status(&self, replica: &Replica) -> TwoNodeClusterStatus {
         let has_exactly_two_balancers = peer_of_pair(replica).is_some();
-        let others = peers_dropped_by_forced_standalone(replica);
         let lease_core = replica.lock_lease_state_machine();
+        let only_voter_obstacle = self.only_voter_obstacle(replica, &lease_core);
+        let others = peers_dropped_by_forced_standalone(replica, only_voter_obstacle.is_some());
         let shortest =
             others.as_ref().ok().and_then(|all| node_with_latest_heartbeat(replica, &lease_core, all));
         let unreachable_time = shortest.and_then(|(_, unreachable_time)| unreachable_time);
@@ -105,67 +116,86 @@ impl StandaloneTracker {
             peer,
             other_nodes: others,
             peer_unreachable_duration: unreachable_time,
-            last_network_probe: self.last_network_probe,
+            gateway_responded: self.network_check.last_probe().and_then(|probe| probe.gateway_responded),
+            claimed_groups: self.network_check.claimed_groups(),
+            only_voter_obstacle,
+            is_locked_out: lease_core.gossip().locked_out_at().is_some(),
         }
     }
 
-    /// Records a result of the probe that [`Output::ProbeServiceNetwork`] started.
-    pub(super) fn record_probe(&mut self, probe: ProbeResult) {
-        self.last_network_probe = Some(probe);
+    /// Returns why this node does not serve every group, if it is the only voter.
+    fn only_voter_obstacle(
+        &self,
+        replica: &Replica,
+        lease_core: &LeaseStateMachine,
+    ) -> Option<OnlyVoterObstacle> {
+        if replica.conf_state.voters != [replica.raft_id.0] {
+            None
+        } else if lease_core.gossip().locked_out_at().is_some()
+            || self.must_probe_before_resuming(replica, lease_core)
+        {
+            Some(OnlyVoterObstacle::NetworkCheck)
+        } else if quorum_loss::must_stand_aside(replica, lease_core) {
+            Some(OnlyVoterObstacle::Isolation)
+        } else {
+            self.network_check.is_withholding().then_some(OnlyVoterObstacle::ClaimedGroups)
+        }
     }
 
     /// Returns whether this node must enter standalone mode now. Also starts or stops probing the
     /// service network.
     pub(super) fn should_enter(&mut self, replica: &mut Replica) -> bool {
-        if !replica.is_leader()
-            && replica.lock_lease_state_machine().gossip().rival(replica.now.monotonic).is_some()
-        {
-            // The other node may still serve when its heartbeats stop.
-            (self.no_other_host_claims_vips, self.last_network_probe) = (false, None);
-        }
-        let heard = self.last_network_probe.filter(|s| {
-            s.request_sent && replica.now.monotonic.duration_since(s.ended_at) <= MAX_NETWORK_PROBE_AGE
-        });
-        if self.must_probe_before_resuming(replica)
-            && (heard.is_some_and(|s| s.claimed_address.is_none()) || hears_every_balancer(replica))
-        {
-            self.no_other_host_claims_vips = true;
-        }
+        let must_probe = self.check_resumption(replica);
         let peer = peer_droppable_for_standalone_mode(replica);
         let lost_since = quorum_loss::wants_to_continue_since(replica)
             .filter(|_| !has_unapplied_change_of_policy(replica));
-        let needs_probe = self.must_probe_before_resuming(replica)
+        let needs_probe = must_probe
             || lost_since.is_some()
             || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
-        self.set_probing(replica, needs_probe);
+        self.network_check.set_probing(replica, needs_probe);
         peer.is_some_and(|peer| self.may_enter_standalone(replica, peer))
-            || lost_since
-                .zip(heard)
-                .is_some_and(|(since, probe)| probe.started_at >= since && permits_takeover(&probe))
+            || lost_since.is_some_and(|since| self.network_check.pass(replica, Purpose::TakeOver, since))
     }
 
-    pub(super) fn stop_probing(&mut self, replica: &mut Replica) {
-        self.set_probing(replica, false);
-    }
-
-    fn set_probing(&mut self, replica: &mut Replica, enabled: bool) {
-        if std::mem::replace(&mut self.is_probing, enabled) != enabled {
-            replica.outputs.push_back(Output::ProbeServiceNetwork { enabled });
+    /// Decides whether the only voter may lead again, and whether it still withholds groups. Returns
+    /// whether it waits for the network check.
+    fn check_resumption(&mut self, replica: &Replica) -> bool {
+        let lease_core = replica.lock_lease_state_machine();
+        if !replica.is_leader() && lease_core.gossip().rival(replica.now.monotonic).is_some() {
+            // The other node may still serve when its heartbeats stop.
+            self.cleared_after_stall = None;
+            self.network_check.forget_last_probe();
         }
+        let (must_probe, stall) =
+            (self.must_probe_before_resuming(replica, &lease_core), lease_core.last_stall_ended_at());
+        if !must_probe && !self.network_check.is_withholding() {
+            return false;
+        }
+        if replica.conf_state.voters != [replica.raft_id.0] || has_company(replica, &lease_core) {
+            self.network_check.forget_claims();
+        } else if !must_probe || !self.network_check.pass(replica, Purpose::Resume, stall) {
+            return must_probe;
+        }
+        self.cleared_after_stall = Some(stall);
+        false
     }
 
-    /// Returns whether this node must probe the service network before it leads. This applies after
-    /// a restart as the only voter, because another balancer may have entered standalone mode in the
-    /// meantime, or the disk may be an old copy. That balancer's heartbeats may not get through, for
-    /// example if the two nodes have different secrets.
-    pub(super) fn must_probe_before_resuming(&self, replica: &Replica) -> bool {
+    /// Returns whether this node must pass the network check before it leads. This applies after a
+    /// restart or a stall as the only voter, because another balancer may have entered standalone mode
+    /// in the meantime, or the disk may be an old copy. That balancer's heartbeats may not get through,
+    /// for example because a switch port does not forward yet.
+    pub(super) fn must_probe_before_resuming(
+        &self,
+        replica: &Replica,
+        lease_core: &LeaseStateMachine,
+    ) -> bool {
         // A witness answers for no addresses and has no service network to probe.
         let is_serving_alone = replica.is_only_voter_of_several()
             && replica.applied_state.revision > 0
             && !SafetyRule::ProbeAsOnlyVoter.is_disabled();
         (replica.is_standalone() || is_serving_alone)
             && replica.config.identity.role == Role::Balancer
-            && !self.no_other_host_claims_vips
+            && self.cleared_after_stall != Some(lease_core.last_stall_ended_at())
     }
 
     /// Returns whether this node may enter standalone mode.
@@ -175,45 +205,89 @@ impl StandaloneTracker {
     /// this node's acknowledgement, and a grant from this node ends with this node's leader lease.
     /// So if the gateway responds and no machine answers for a VIP, the peer is not serving on this
     /// network.
-    fn may_enter_standalone(&self, replica: &Replica, peer: RaftId) -> bool {
-        let now = replica.now.monotonic;
+    fn may_enter_standalone(&mut self, replica: &Replica, peer: RaftId) -> bool {
+        let (now, timing) = (replica.now.monotonic, &replica.config.timing);
         let lease_core = replica.lock_lease_state_machine();
         if peer_has_exited(replica, &lease_core, peer) {
             return lease_core.may_vote(now);
         }
-        let Some(s) =
-            self.last_network_probe.filter(|s| now.duration_since(s.ended_at) <= MAX_NETWORK_PROBE_AGE)
+        let unreachable_time = voter_unreachable_duration(replica, &lease_core, peer);
+        let Some(unreachable_time) = unreachable_time.filter(|time| *time >= pair::peer_loss_timeout(timing))
         else {
             return false;
         };
-        let Some(unreachable_time) = voter_unreachable_duration(replica, &lease_core, peer) else {
-            return false;
+        let probing_time = unreachable_time.saturating_sub(pair::network_probe_delay(timing));
+        let not_before = Instant(now.0.saturating_sub(probing_time.as_nanos() as u64))
+            .max(lease_core.no_vote_period_ends_at());
+        lease_core.may_vote(now) && self.network_check.pass(replica, Purpose::TakeOver, not_before)
+    }
+
+    /// Checks whether an operator may force this node into standalone mode.
+    ///
+    /// # Errors
+    /// Fails if forcing would have no effect, if a quorum may be possible, or if this node's promise
+    /// not to vote has not expired.
+    pub(super) fn check_may_force(&self, replica: &Replica) -> Result<(), RequestError> {
+        let (lease_core, now) = (replica.lock_lease_state_machine(), replica.now.monotonic);
+        let (gossip, is_blocked) =
+            (lease_core.gossip(), self.only_voter_obstacle(replica, &lease_core).is_some());
+        let others =
+            peers_dropped_by_forced_standalone(replica, is_blocked).map_err(RequestError::InvalidState)?;
+        let name = |node: NodeId| {
+            let member = replica.own_state().and_then(|state| state.member(node));
+            member.map_or_else(|| format!("node {}", node.0), |m| m.node.name.clone())
         };
-        let unreachable_before_probe = unreachable_time.checked_sub(now.duration_since(s.started_at));
-        unreachable_time >= pair::peer_loss_timeout(&replica.config.timing)
-            && unreachable_before_probe
-                .is_some_and(|before| before >= pair::network_probe_delay(&replica.config.timing))
-            && lease_core.may_vote(now)
-            && s.started_at >= lease_core.no_vote_period_ends_at()
-            && permits_takeover(&s)
+        if gossip.locked_out_at().is_some_and(|at| now.duration_since(at) < LOCK_OUT_NOTICE_LIFETIME) {
+            return Err(RequestError::InvalidState(
+                "a balancer with a newer cluster secret is running. Run `komainu node invite` there, and use the \
+                 code with `komainu setup --join` here"
+                    .to_owned(),
+            ));
+        }
+        let serving =
+            lease_core.peers().find(|p| p.alive && p.is_leader && is_blocked).map(|p| p.identity.id);
+        let winner = gossip.winning_node_and_log_history().map(|(node, _)| node);
+        if let Some(node) = gossip.rival(now).or(winner).or(serving) {
+            return Err(RequestError::InvalidState(format!(
+                "{} is running and has taken over. Stop that node first, or repair the network between the nodes",
+                name(node)
+            )));
+        }
+        if is_blocked || quorum_loss::lost_since(replica, &lease_core).is_some() {
+            return Ok(());
+        }
+        if let Some((id, unreachable_time)) = node_with_latest_heartbeat(replica, &lease_core, &others)
+            && unreachable_time.is_none_or(|s| s < pair::peer_loss_timeout(&replica.config.timing))
+        {
+            return Err(RequestError::InvalidState(format!(
+                "{} is reachable, or was a moment ago. Standalone mode can be forced only when the \
+                 reachable nodes have been without a quorum for some time",
+                name(id.node())
+            )));
+        }
+        if lease_core.may_vote(now) { Ok(()) } else { Err(RequestError::Busy) }
     }
 }
 
-fn permits_takeover(probe: &ProbeResult) -> bool {
-    probe.gateway_responded == Some(true)
-        && (probe.claimed_address.is_none() || SafetyRule::ProbeFirst.is_disabled())
-}
-
-/// Returns whether every other balancer sends heartbeats on this node's timeline and has no leader. A
-/// probe would then add nothing, and would fail if this node's service link were down.
-fn hears_every_balancer(replica: &Replica) -> bool {
-    let lease_core = replica.lock_lease_state_machine();
-    let balancers = replica.applied_state.members.iter().filter(|m| m.node.role == Role::Balancer);
-    !replica.is_standalone()
-        && balancers.filter(|m| m.raft_id != replica.raft_id.0).all(|m| {
-            lease_core.peer(m.node.id).is_some_and(|p| p.alive)
-                && lease_core.voting_report_of(m.node.id).is_some_and(|report| !report.has_quorum)
-        })
+/// Returns whether the only voter is not alone, because every other balancer, or a majority of the
+/// members, follows it or has no leader. The network check would then add nothing, and would fail if this
+/// node's service link or its gateway were down.
+fn has_company(replica: &Replica, lease_core: &LeaseStateMachine) -> bool {
+    let (state, last_index) = (&replica.applied_state, replica.raft.raft.raft_log.last_index());
+    let is_here = |m: &&Member| {
+        let is_free = || {
+            lease_core.peer(m.node.id).is_some_and(|p| {
+                p.alive
+                    && p.applied_index <= last_index
+                    // A node without a store may be about to continue from its copy of the state.
+                    && (replica.members().any(|id| id == p.raft_id) || !replica.is_standalone())
+            }) && lease_core.voting_report_of(m.node.id).is_some_and(|r| replica.is_leader() || !r.has_quorum)
+        };
+        m.node.id == replica.raft_id.node() || is_free()
+    };
+    let present: BTreeSet<NodeId> = state.members.iter().filter(is_here).map(|m| m.node.id).collect();
+    present.len() * 2 > state.member_node_count()
+        || state.members.iter().all(|m| m.node.role != Role::Balancer || present.contains(&m.node.id))
 }
 
 /// Returns whether this node is one of a pair that may have two owners in a partition.
@@ -271,39 +345,6 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseStat
     due.into_iter().filter(|at| *at > replica.now.monotonic).min()
 }
 
-/// Checks whether an operator may force this node into standalone mode.
-///
-/// # Errors
-/// Fails if there are no other nodes, if one of them still sends heartbeats and a quorum may be
-/// possible, or if this node's promise not to vote has not expired.
-pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), RequestError> {
-    let others = peers_dropped_by_forced_standalone(replica).map_err(RequestError::InvalidState)?;
-    let (last, free) = {
-        let lease_core = replica.lock_lease_state_machine();
-        if quorum_loss::lost_since(replica, &lease_core).is_some()
-            && lease_core.gossip().winning_node_and_log_history().is_none()
-        {
-            return Ok(());
-        }
-        (
-            node_with_latest_heartbeat(replica, &lease_core, &others),
-            lease_core.may_vote(replica.now.monotonic),
-        )
-    };
-    if let Some((id, unreachable_time)) = last
-        && unreachable_time.is_none_or(|s| s < pair::peer_loss_timeout(&replica.config.timing))
-    {
-        let member =
-            replica.own_state().and_then(|state| state.member(id.node())).map(|m| m.node.name.clone());
-        let name = member.unwrap_or_else(|| format!("node {}", id.node().0));
-        return Err(RequestError::InvalidState(format!(
-            "{name} is reachable, or was a moment ago. Standalone mode can be forced only when the \
-             reachable nodes have been without a quorum for some time"
-        )));
-    }
-    if free { Ok(()) } else { Err(RequestError::Busy) }
-}
-
 /// Starts a new Raft log history (timeline) in the replica's state, with this node as the only
 /// voter. Returns the timeline ID and this node's new Raft id.
 ///
@@ -352,6 +393,9 @@ fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
 /// this node.
 fn peer_droppable_for_standalone_mode(replica: &Replica) -> Option<RaftId> {
     let peer = peer_of_pair(replica).filter(|_| !replica.lock_lease_state_machine().gossip().is_removed())?;
+    if replica.lock_lease_state_machine().gossip().locked_out_at().is_some() {
+        return None;
+    }
     let may = match replica.config.two_node_partition_policy {
         TwoNodePartitionPolicy::Availability => true,
         TwoNodePartitionPolicy::Safety => {
@@ -410,12 +454,12 @@ fn voter_unreachable_duration(
 
 /// Returns the nodes that forced standalone mode would drop from the cluster. An error explains why
 /// the mode cannot be forced. Learners are included, because they may have changes that this node
-/// lacks.
-fn peers_dropped_by_forced_standalone(replica: &Replica) -> Result<Vec<RaftId>, String> {
+/// lacks. `is_blocked` says whether this node is the only voter and still does not serve every group.
+fn peers_dropped_by_forced_standalone(replica: &Replica, is_blocked: bool) -> Result<Vec<RaftId>, String> {
     let Some(state) = replica.own_state() else {
         return Err("this node does not belong to a cluster yet".to_owned());
     };
-    if !replica.is_voter() {
+    if !replica.is_voter() || is_blocked {
         let members = state.members.iter().map(|m| RaftId(m.raft_id));
         let (own, others): (Vec<_>, Vec<_>) = members.partition(|id| id.node() == replica.raft_id.node());
         return match own.is_empty() || others.is_empty() {
@@ -424,7 +468,7 @@ fn peers_dropped_by_forced_standalone(replica: &Replica) -> Result<Vec<RaftId>, 
         };
     }
     if replica.conf_state.voters.len() == 1 {
-        return Err("this node is already the only voter".to_owned());
+        return Err("this node is already the only voter, so it needs no other node to serve".to_owned());
     }
     Ok(replica.members().filter(|id| id.node() != replica.raft_id.node()).collect())
 }

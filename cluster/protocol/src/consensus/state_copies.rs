@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use komainu_state::rules::SafetyRule;
 use komainu_state::time::Instant;
-use komainu_state::{Change, Command, State};
+use komainu_state::{Change, ChangeId, Command, State};
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::api::Output;
@@ -22,6 +22,9 @@ use crate::raft::{RaftId, StateCopies, StateCopy, StoreWrite};
 const OFFER_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(5));
 /// A state that the leader has not merged within this time is reported to administrators.
 const MERGE_WARNING_DELAY: Duration = Duration::from_secs(10);
+/// The leader holds changes back for at most this long while a member has a newer state. That state may
+/// never arrive, for example behind a firewall.
+const MAX_WAIT_FOR_NEWER_STATE: Duration = Duration::from_secs(30);
 
 /// This node's copies of the state.
 #[derive(Debug, Default)]
@@ -157,6 +160,26 @@ pub(super) fn update(replica: &mut Replica) {
     }
 }
 
+/// Returns this node's newest change, unless the leader is known to have it.
+pub(super) fn change_that_leader_may_lack(replica: &Replica) -> Option<ChangeId> {
+    let has_leader =
+        replica.cluster_id != 0 && replica.lock_lease_state_machine().leader_status().has_quorum();
+    let copy =
+        replica.state_copies.lacking_from(&replica.applied_state).next().filter(|_| replica.cluster_id != 0);
+    copy.map(|copy| &copy.state).or(replica.own_state().filter(|_| !has_leader))?.lineage.newest_change()
+}
+
+/// Returns whether a reachable member has a change that this leader lacks. A change of the outdated
+/// state would turn the merge into a conflict.
+pub(super) fn awaits_newer_state(replica: &Replica, leader_since: Instant) -> bool {
+    let (state, now) = (&replica.applied_state, replica.now.monotonic);
+    replica.lock_lease_state_machine().gossip().reported_changes().any(|(node, change, since)| {
+        state.member(node).is_some()
+            && now.duration_since(since.max(leader_since)) < MAX_WAIT_FOR_NEWER_STATE
+            && !state.lineage.contains(change)
+    })
+}
+
 /// Offers a copy to the leader, if one is due. `has_caught_up` says whether this node has applied
 /// everything that the leader has.
 pub(super) fn offer_if_due(replica: &mut Replica, has_caught_up: impl FnOnce(&Replica) -> bool) {
@@ -204,6 +227,7 @@ pub(super) fn handle_offer(replica: &mut Replica, offer: &Message) {
 fn propose_merge(replica: &mut Replica, change: Change) {
     let Change::Merge { node, offered, .. } = change else { return };
     let mut state = replica.state_with_unapplied_entries();
+    let offered = Box::new(state.reconcile(node, *offered, replica.now.unix_time_ms));
     let change = Change::Merge { node, offered, lineage: state.lineage.clone() };
     let command = Command::from_leader(replica.now.unix_time_ms, change);
     if !replica.pending_writes.has_failed() && state.apply(state.index + 1, &command).is_ok_and(|o| o.changed)

@@ -1,5 +1,6 @@
 //! Tells the Raft thread and the other nodes which members could form a quorum.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use komainu_proto::domain::{NodeId, Role};
@@ -122,21 +123,25 @@ impl Gossip {
             members_out_of_contact: members().filter(|p| !self.is_in_contact_with(p)).map(|p| p.id).collect(),
             stranded_balancer: members().find(is_present_and_stranded).map(|p| p.id),
             last_log_index: self.local_node.store.last_log_index.filter(|_| !has_quorum),
+            change_that_leader_may_lack: self.local_node.store.change_that_leader_may_lack,
             echo_delay: Duration::ZERO,
         }
     }
 
-    /// Updates the evidence from the heartbeat that `node` has just sent.
-    pub(crate) fn record_attendance(&mut self, node: NodeId, is_leading: bool) {
+    /// Updates the evidence from the heartbeat that `node` has just sent from `source`.
+    pub(crate) fn record_attendance(&mut self, node: NodeId, source: SocketAddr, is_leading: bool) {
         let applied = self.local_node.applied_index;
         // An entry that no follower stores is never applied, so a leader expects its whole log.
         let expected =
             self.local_node.store.last_log_index.filter(|_| is_leading).unwrap_or_default().max(applied);
         let (own, now) = ((self.local_node.instance_id, expected), self.now);
-        let Some(Peer { contact, last_heartbeat: Some(received), .. }) = self.peers.get_mut(node) else {
+        let Some(Peer { contact, address, last_heartbeat: Some(received), .. }) = self.peers.get_mut(node)
+        else {
             return;
         };
         contact.observe_heartbeat(&received.heartbeat, own, received.alive_since == now, now);
+        let obstacle = contact.obstacle(received.heartbeat.timing.heartbeat_interval, now);
+        address.observe_reception(source, obstacle == Some(VoteObstacle::Deaf), now);
         let Some(sender) = self.peers.get(node).filter(|p| self.is_in_contact_with(p)) else { return };
         let beat = sender.last_heartbeat.as_ref().map(|h| &h.heartbeat);
         // A node that lacks part of the log may not know every member.

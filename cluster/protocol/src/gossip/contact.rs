@@ -48,6 +48,10 @@ pub struct Attendance {
     /// How long the peer has had an obstacle. Lack of contact counts only while no other member is in
     /// contact with the peer.
     pub absent_for: Duration,
+    /// How long the peer has been shutting down.
+    pub stopping_for: Option<Duration>,
+    /// The send time of this node's newest heartbeat that the peer has received.
+    pub answered_at: Option<Instant>,
     /// The round trip to the peer, once it has been measured.
     pub round_trip: Option<Duration>,
     /// Whether the peer's acknowledgements arrive too late to renew a lease.
@@ -65,6 +69,7 @@ pub(crate) struct Contact {
     /// The index that the peer must apply to catch up, and since when it has lacked that entry.
     lag: Option<(u64, Instant)>,
     cannot_write: bool,
+    stopping_since: Option<Instant>,
     /// The latest times at which the peer was known to be present and absent.
     present_at: Instant,
     absent_at: Instant,
@@ -89,6 +94,7 @@ impl Contact {
             self.record_round_trip(now.duration_since(sent_at).saturating_sub(report.echo_delay), now);
         }
         self.cannot_write = beat.voting.as_ref().is_some_and(|report| report.cannot_write);
+        self.stopping_since = beat.stepping_down.then(|| self.stopping_since.unwrap_or(now));
         let earlier = self.lag.filter(|(index, _)| beat.applied_index < (*index).min(expected_index));
         self.lag = earlier
             .filter(|_| !is_first_in_a_row)
@@ -146,6 +152,8 @@ impl Contact {
         let round_trip =
             self.round_trip().filter(|_| !obstacle.is_some_and(VoteObstacle::is_lack_of_contact));
         let is_too_far = round_trip.is_some_and(|time| time > max_round_trip);
-        Attendance { obstacle, present_for, absent_for, round_trip, is_too_far }
+        let (stopping_for, answered_at) =
+            (self.stopping_since.map(|at| now.duration_since(at)), self.answered_at);
+        Attendance { obstacle, present_for, absent_for, stopping_for, answered_at, round_trip, is_too_far }
     }
 }

@@ -565,6 +565,7 @@ mod tests {
                 members_out_of_contact: vec![NodeId(65_535); 15],
                 stranded_balancer: Some(NodeId(65_535)),
                 last_log_index: Some(1 << 40),
+                change_that_leader_may_lack: Some(komainu_state::ChangeId(u64::MAX)),
                 echo_delay: Duration::from_millis(250),
             }),
             receiver_process_and_store_ids: Some(ReceiverProcessAndStoreIds {

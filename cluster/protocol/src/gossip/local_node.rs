@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use komainu_proto::domain::{GroupId, NodeId};
+use komainu_state::ChangeId;
 use komainu_state::api::{NodeIdentity, SelfHealth};
 use komainu_state::ownership::GroupOwnership;
 use komainu_state::readiness::Readiness;
@@ -30,6 +31,10 @@ pub(crate) struct LocalNode {
     pub(crate) history: Option<HistoryDigest>,
     /// Whether this node has begun to enter standalone mode, and does not lead yet.
     pub(crate) is_starting_timeline: bool,
+    /// Heartbeats after this time report that this node is shutting down.
+    pub(crate) stepping_down_since: Option<Instant>,
+    /// When a balancer last reported that this node's secret is retired.
+    pub(crate) locked_out_at: Option<Instant>,
 }
 
 /// This node's status, as the daemon reports it.
@@ -75,6 +80,8 @@ pub(crate) struct StoreStatus {
     pub(crate) last_persisted_seq: u64,
     /// The index of the last log entry, as of the last time that the Raft thread ran its timers.
     pub(crate) last_log_index: Option<u64>,
+    /// See [`super::VotingReport::change_that_leader_may_lack`].
+    pub(crate) change_that_leader_may_lack: Option<ChangeId>,
     /// See [`super::Heartbeat::state_copy_index`].
     pub(crate) state_copy_index: Option<u64>,
     /// The node that this node has chosen to create the cluster, while the store is empty.
@@ -96,6 +103,8 @@ impl LocalNode {
             applied_index: 0,
             history: None,
             is_starting_timeline: false,
+            stepping_down_since: None,
+            locked_out_at: None,
         }
     }
 }

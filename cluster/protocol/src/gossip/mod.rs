@@ -30,6 +30,7 @@ pub(crate) mod peer_address;
 pub(crate) mod peer_timing;
 pub(crate) mod peers;
 pub(crate) mod rejected_peers;
+mod reported_changes;
 pub(crate) mod rivals;
 pub(crate) mod timeline;
 mod tracker;

@@ -2,8 +2,18 @@
 //!
 //! The node file and the member list can disagree. The file is right if the peer is behind NAT, and
 //! the member list is right if the peer has been renumbered. The peer's own heartbeats decide.
+//!
+//! A NAT device can keep a stale entry for the peer's port, for example after a container has restarted.
+//! Heartbeats keep that entry alive, and never arrive. The source of the peer's own heartbeats has a
+//! working entry, so it is tried in turn while the peer receives nothing.
 
 use std::net::SocketAddr;
+use std::time::Duration;
+
+use komainu_state::time::Instant;
+
+/// How long datagrams go to one destination before the other is tried, while the peer receives nothing.
+const DESTINATION_TRIAL_TIME: Duration = Duration::from_secs(2);
 
 /// The known addresses of one peer.
 #[derive(Clone, Copy, Debug)]
@@ -14,15 +24,30 @@ pub(crate) struct PeerAddress {
     /// The address in the replicated member list.
     registered: Option<SocketAddr>,
     attempts: usize,
+    /// The source of the peer's heartbeats, while datagrams are sent there.
+    source_in_use: Option<SocketAddr>,
+    /// Since when the peer has received nothing at the present destination.
+    deaf_since: Option<Instant>,
 }
 
 impl PeerAddress {
     pub(crate) fn new(current: SocketAddr) -> Self {
-        PeerAddress { current, listed: None, registered: None, attempts: 0 }
+        PeerAddress {
+            current,
+            listed: None,
+            registered: None,
+            attempts: 0,
+            source_in_use: None,
+            deaf_since: None,
+        }
     }
 
     pub(crate) fn current(&self) -> SocketAddr {
         self.current
+    }
+
+    pub(crate) fn for_datagrams(&self) -> SocketAddr {
+        self.source_in_use.unwrap_or(self.current)
     }
 
     /// Returns whether `source` has the IP of one of the peer's addresses. NAT may change the port.
@@ -49,11 +74,24 @@ impl PeerAddress {
         }
     }
 
+    /// Learns from a heartbeat that came from `source`, and that shows whether the peer receives any.
+    pub(crate) fn observe_reception(&mut self, source: SocketAddr, is_deaf: bool, now: Instant) {
+        // A heartbeat on the service network has no source address.
+        if source.ip().is_unspecified() {
+            return;
+        }
+        let since = self.deaf_since.unwrap_or(now);
+        let has_failed = is_deaf && now.duration_since(since) >= DESTINATION_TRIAL_TIME;
+        self.deaf_since = is_deaf.then_some(if has_failed { now } else { since });
+        self.source_in_use =
+            (self.source_in_use.is_some() != has_failed && source != self.current).then_some(source);
+    }
+
     /// Returns the destination of the next heartbeat. An unreachable peer is tried at each of its
     /// addresses in turn.
     pub(crate) fn next_destination(&mut self, is_alive: bool) -> SocketAddr {
         if is_alive {
-            return self.current;
+            return self.for_datagrams();
         }
         self.attempts = self.attempts.wrapping_add(1);
         [Some(self.current), self.listed, self.registered][self.attempts % 3].unwrap_or(self.current)
@@ -88,6 +126,20 @@ mod tests {
         let mut restarted = listed_at_1_and_registered_at(2);
         let tried = [(); 3].map(|()| restarted.next_destination(false));
         assert!(tried.contains(&at(1, 7800)) && tried.contains(&at(2, 7800)), "{tried:?}");
+    }
+
+    #[test]
+    fn datagrams_try_the_source_of_the_heartbeats_only_while_the_peer_receives_nothing() {
+        let mut peer = listed_at_1_and_registered_at(1);
+        let mut port_after = |second: u64, is_deaf| {
+            peer.observe_reception(at(1, 40_000), is_deaf, Instant(second * 1_000_000_000));
+            assert_eq!(peer.current(), at(1, 7800));
+            peer.next_destination(true).port()
+        };
+        let seen =
+            [(0, false), (5, false), (6, true), (8, true), (10, true), (12, true), (13, false), (60, false)];
+        let ports = seen.map(|(second, is_deaf)| port_after(second, is_deaf));
+        assert_eq!(ports, [7800, 7800, 7800, 40_000, 7800, 40_000, 40_000, 40_000]);
     }
 
     #[test]

@@ -409,7 +409,7 @@ impl PeerTable {
 
     /// Returns the ids and addresses of the nodes that receive heartbeats.
     pub(crate) fn recipients(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> + Clone + '_ {
-        self.peers.values().filter(|p| p.is_recipient()).map(|p| (p.id, p.address.current()))
+        self.peers.values().filter(|p| p.is_recipient()).map(|p| (p.id, p.address.for_datagrams()))
     }
 
     /// Schedules an immediate heartbeat to every recipient.
@@ -487,7 +487,7 @@ impl PeerTable {
         self.members.iter().filter(|id| **id != me).all(|id| self.can_read(*id, format))
     }
 
-    fn can_read(&self, id: NodeId, format: u8) -> bool {
+    pub(crate) fn can_read(&self, id: NodeId, format: u8) -> bool {
         let reported = self.last_heartbeat(id).map(|h| h.heartbeat.max_format_version);
         reported.or_else(|| self.member_formats.get(&id).copied()).is_some_and(|known| known >= format)
     }

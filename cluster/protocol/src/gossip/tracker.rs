@@ -20,6 +20,7 @@ use super::pacing::{Pace, Pacing};
 use super::peer_timing::PeerTimings;
 use super::peers::PeerTable;
 use super::rejected_peers::{ForeignActivity, RejectedPeers};
+use super::reported_changes::ReportedChanges;
 use super::rivals::Rivals;
 use super::timeline::LogDivergenceTracker;
 use crate::config::Config;
@@ -39,6 +40,7 @@ pub struct Gossip {
     pub(crate) rejected_peers: RejectedPeers,
     pub(crate) log_divergence_tracker: LogDivergenceTracker,
     pub(crate) rivals: Rivals,
+    pub(crate) reported_changes: ReportedChanges,
     pub(crate) quorum_evidence: QuorumEvidence,
     pub(crate) identity_conflicts: IdentityConflicts,
     pub(crate) liveness: Liveness,
@@ -65,6 +67,7 @@ impl Gossip {
             rejected_peers: RejectedPeers::default(),
             log_divergence_tracker: LogDivergenceTracker::default(),
             rivals: Rivals::default(),
+            reported_changes: ReportedChanges::default(),
             quorum_evidence: QuorumEvidence::default(),
             identity_conflicts: IdentityConflicts::default(),
             liveness: Liveness::new(now),
@@ -131,6 +134,16 @@ impl Gossip {
         self.local_node.status.stepping_down
     }
 
+    /// Returns the time after which this node's heartbeats report its shutdown.
+    pub(crate) fn stepping_down_since(&self) -> Option<Instant> {
+        self.local_node.stepping_down_since
+    }
+
+    /// Returns when a balancer last reported that this node's secret is retired.
+    pub(crate) fn locked_out_at(&self) -> Option<Instant> {
+        self.local_node.locked_out_at
+    }
+
     /// Returns the health that determines whether this node is eligible to own a group.
     pub fn self_health(&self) -> &SelfHealth {
         self.liveness.health()
@@ -155,6 +168,11 @@ impl Gossip {
     /// Returns the address at which this node reaches a peer.
     pub fn peer_address(&self, node: NodeId) -> Option<SocketAddr> {
         self.peers.get(node).map(|peer| peer.address.current())
+    }
+
+    /// Returns the address at which datagrams reach a peer.
+    pub(crate) fn datagram_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.peers.get(node).map(|peer| peer.address.for_datagrams())
     }
 
     /// Returns when the newest heartbeat of `node` arrived, even if that node's Raft log has
@@ -203,6 +221,13 @@ impl Gossip {
             && self.peers.can_every_member_read(format, self.raft_id().node())
     }
 
+    /// Returns whether every node that gets this node's messages is known to read the format `format`.
+    pub fn can_every_peer_read(&self, format: u8) -> bool {
+        self.local_node.cluster_id != 0
+            && self.can_every_member_read(format)
+            && self.peers.recipients().all(|(node, _)| self.peers.can_read(node, format))
+    }
+
     /// Returns the reason why an encoded command cannot be replicated yet, or `None` if every
     /// member can decode it. A member that cannot decode a committed command would have to stop.
     pub fn unsupported_command_reason(&self, command: &[u8]) -> Option<String> {
@@ -249,10 +274,11 @@ impl Gossip {
         self.identity_conflicts.is_known_duplicate_process(node, source, self.now)
     }
 
-    /// Returns whether this node must neither vote nor acknowledge heartbeats. See
-    /// [`IdentityConflicts::is_barred_from_voting`].
+    /// Returns whether this node must neither vote nor acknowledge heartbeats, because it is locked out
+    /// or because of [`IdentityConflicts::is_barred_from_voting`].
     pub(crate) fn is_barred_from_voting(&self) -> bool {
-        self.identity_conflicts.is_barred_from_voting(&self.local_node, &self.timing, self.now)
+        self.local_node.locked_out_at.is_some()
+            || self.identity_conflicts.is_barred_from_voting(&self.local_node, &self.timing, self.now)
     }
 
     /// Returns whether this node's Raft store is an old copy. An old copy contains fewer writes

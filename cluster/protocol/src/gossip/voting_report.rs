@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use komainu_proto::cluster as wire;
 use komainu_proto::domain::NodeId;
-use komainu_state::MAX_MEMBERS;
+use komainu_state::{ChangeId, MAX_MEMBERS};
 
 /// A node's report on its own ability to vote, and on its contact with the other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,6 +21,8 @@ pub struct VotingReport {
     pub stranded_balancer: Option<NodeId>,
     /// The index of the sender's last log entry. It is set only while the sender has no quorum.
     pub last_log_index: Option<u64>,
+    /// The sender's newest change by an administrator, unless the leader is known to have it.
+    pub change_that_leader_may_lack: Option<ChangeId>,
     /// The time between the arrival of the receiver's newest heartbeat and the sending of this one.
     pub echo_delay: Duration,
 }
@@ -39,6 +41,7 @@ impl VotingReport {
             out_of_contact: self.members_out_of_contact.iter().take(MAX_MEMBERS).map(|n| n.0).collect(),
             stranded: self.stranded_balancer.map_or(0, |n| n.0),
             last_index: self.last_log_index,
+            newest_change: self.change_that_leader_may_lack.map(|id| id.0),
             echo_delay_ns: self.echo_delay.as_nanos() as u64,
         }
     }
@@ -51,6 +54,7 @@ impl VotingReport {
             members_out_of_contact: w.out_of_contact.into_iter().take(MAX_MEMBERS).map(NodeId).collect(),
             stranded_balancer: (w.stranded != 0).then_some(NodeId(w.stranded)),
             last_log_index: w.last_index,
+            change_that_leader_may_lack: w.newest_change.map(ChangeId),
             echo_delay: Duration::from_nanos(w.echo_delay_ns),
         }
     }

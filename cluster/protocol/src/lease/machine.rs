@@ -79,6 +79,8 @@ pub struct LeaseStateMachine {
     all_active_groups: ActiveActiveGroups,
     /// After a stall, this node does not campaign before this time.
     listens_until: Instant,
+    /// The end of the latest stall that made this node listen.
+    last_stall_ended_at: Instant,
     /// The highest term that this node has used or heard of, on any timeline.
     highest_known_term: u64,
     /// The log index of tables that were installed for a retired store, while the data path still
@@ -113,6 +115,7 @@ impl LeaseStateMachine {
             tenures: Tenures::default(),
             all_active_groups: ActiveActiveGroups::default(),
             listens_until: Instant::default(),
+            last_stall_ended_at: Instant::default(),
             highest_known_term: store.term,
             retired_tables_log_index: None,
             pause_detector: PauseDetector::default(),
@@ -215,6 +218,18 @@ impl LeaseStateMachine {
         received == Some(instance)
     }
 
+    /// Processes a balancer's notice that the process `instance_id` uses a retired secret. This node then
+    /// gives up its groups and takes none, because the cluster continues without it.
+    pub fn handle_lock_out(&mut self, instance_id: u64, now: Instant) {
+        self.advance_clock(now);
+        if instance_id == self.gossip.local_node.instance_id
+            && self.gossip.local_node.locked_out_at.replace(self.now).is_none()
+        {
+            self.end_all_leases();
+            self.stop_leading();
+        }
+    }
+
     /// Records why the heartbeats of `node` cannot be decrypted.
     pub fn record_decrypt_failure(
         &mut self,
@@ -303,6 +318,7 @@ impl LeaseStateMachine {
         change(&mut self.gossip.local_node.status);
         let status = &self.gossip.local_node.status;
         if status.stepping_down != before.stepping_down {
+            self.gossip.local_node.stepping_down_since = status.stepping_down.then_some(self.now);
             self.gossip.peers.schedule_heartbeats();
         }
         if status.affects_ownership_differently_from(&before) {
@@ -439,7 +455,8 @@ impl LeaseStateMachine {
             self.gossip.peer_timings.record_voter_change(self.now);
         }
         // A restarted node finds that its log goes on after standalone mode.
-        self.gossip.local_node.is_starting_timeline &= voters.len() <= 1;
+        let me = self.gossip.local_node.identity.id;
+        self.gossip.local_node.is_starting_timeline &= voters.iter().all(|id| id.node() == me);
         self.voters.clone_from(&voters);
         if let Some(l) = &mut self.leader_state {
             l.set_voters(voters);
@@ -528,6 +545,16 @@ impl LeaseStateMachine {
             true => ends_at,
             false => ends_at.max(self.gossip.peer_timings.longer_leases_end_at()),
         }
+    }
+
+    /// Returns the end of the latest stall during which a peer may have taken over from this node.
+    pub(crate) fn last_stall_ended_at(&self) -> Instant {
+        self.last_stall_ended_at
+    }
+
+    /// Lets a locked-out node serve again, because an operator has forced it.
+    pub(crate) fn end_lock_out(&mut self) {
+        self.gossip.local_node.locked_out_at = None;
     }
 
     /// Stops accepting and acknowledging leader heartbeats with a term below `term`. The Raft
@@ -790,6 +817,7 @@ impl LeaseStateMachine {
         }
         self.highest_known_term = self.highest_known_term.max(beat.term).max(beat.raft_log_history_id);
         self.gossip.quorum_evidence.observe_heartbeat(&beat, self.now);
+        self.gossip.reported_changes.observe_heartbeat(&beat, self.now);
         let is_on_other_timeline =
             has_cluster && beat.raft_log_history_id != self.gossip.log_divergence_tracker.own_log_history_id;
         if self.gossip.rivals.observe_heartbeat(
@@ -854,7 +882,7 @@ impl LeaseStateMachine {
             peer.resumed_after_heartbeat_gap = false;
             self.local_group_leases.reannounce_vips_taken_over_from(node, self.now, &mut self.outbox.queue);
         }
-        self.gossip.record_attendance(node, self.leader_state.is_some());
+        self.gossip.record_attendance(node, source, self.leader_state.is_some());
         // Safety (promise rule): acknowledge a leader's heartbeat only if its term is current, and
         // always renew the promise not to vote at the same time.
         if leading
@@ -1077,11 +1105,11 @@ impl LeaseStateMachine {
         if let Some(until) = granted.expires_at {
             self.own_death_notice.record_lease_grant(until);
         }
-        debug_assert!(
+        assert!(
             granted.grants.is_empty() || self.leader_state.as_ref().is_some_and(|l| l.first_entry_applied),
             "a leader grants nothing before it knows the owners"
         );
-        debug_assert!(
+        assert!(
             granted.grants.iter().all(|grant| !granted.release_requests.contains(grant)),
             "a revoked group is not granted again"
         );
@@ -1093,7 +1121,7 @@ impl LeaseStateMachine {
             receiver_process_and_store_ids: self.known_process_and_store_ids(to),
             ..self.heartbeat_with_common_fields()
         };
-        debug_assert!(
+        assert!(
             beat.held_leases.iter().all(|(held, _)| !beat.released_groups.contains(held)),
             "a release is final for its epoch"
         );
@@ -1329,7 +1357,7 @@ impl LeaseStateMachine {
             && !SafetyRule::ListenAfterStall.is_disabled()
         {
             self.begin_standalone_log_history();
-            self.listens_until = self.now.saturating_add(timeout);
+            (self.last_stall_ended_at, self.listens_until) = (self.now, self.now.saturating_add(timeout));
         }
     }
 
@@ -1341,7 +1369,7 @@ impl LeaseStateMachine {
         let now = self.now;
         if let Some(l) = &mut self.leader_state {
             l.renew_lease(self.gossip.local_node.raft_id, &self.timing, now);
-            debug_assert!(
+            assert!(
                 l.lease_expires_at <= now.saturating_add(self.timing.longest_safe_lease()),
                 "the leader lease must end before another leader can be elected"
             );
@@ -1376,7 +1404,7 @@ impl LeaseStateMachine {
             (self.gossip.local_node.identity.id, self.gossip.peer_timings.max_lease_gap());
         self.tenures.update(me, &self.local_group_leases, max_lease_gap, self.now);
         self.refresh_active_active_leases();
-        debug_assert!(
+        assert!(
             self.local_group_leases
                 .held_leases(self.now)
                 .all(|(_, left)| left <= self.timing.longest_safe_lease()),

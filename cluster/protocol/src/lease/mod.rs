@@ -31,9 +31,9 @@
 //!   heartbeat of a lower term ([`follower`]).
 //! - **Quorum rule.** The leader lease lasts for `L` from the *sending* of the newest heartbeat
 //!   that a quorum of voters has acknowledged in the current term ([`leader`]).
-//! - **Membership rule.** The voters change by one node at a time, and at most once per `E_min`. So
-//!   the quorum behind a valid leader lease overlaps every quorum that can elect a leader
-//!   ([`crate::consensus::membership`]).
+//! - **Membership rule.** The voters change by one node at a time or through a joint configuration,
+//!   and at most once per `E_min`. So the quorum behind a valid leader lease overlaps every quorum
+//!   that can elect a leader ([`crate::consensus::membership`]).
 //! - **Grant rule.** A leader grants only the remainder of its leader lease. The grant is shortened
 //!   for drift and counts from an earlier timestamp of the grantee's own process, so network delay
 //!   can only shorten it ([`leader`], [`crate::gossip::peers`]).

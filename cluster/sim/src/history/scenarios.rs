@@ -35,6 +35,25 @@ fn changes_of_a_survivor_outlast_an_outdated_node_that_boots_first() {
 }
 
 #[test]
+fn outdated_leader_accepts_no_change_while_the_newer_state_is_on_its_way() {
+    let mut w = form(1, Some(Availability)).unwrap();
+    w.power_off(2);
+    w.run_for(500 * MS).unwrap();
+    change(&mut w, 1, "ann").unwrap();
+    step(&mut w, PowerOffAll, 0).unwrap();
+    step(&mut w, Start { node: 2 }, BOOT_GAP_MS).unwrap();
+    step(&mut w, Start { node: 1 }, 0).unwrap();
+    w.run_for(MS).unwrap();
+    for _ in 0..100 {
+        w.submit_marked_change(2, |_, _| None).unwrap();
+        w.run_for(10 * MS).unwrap();
+    }
+    let state = heal(&mut w).unwrap();
+    assert!(state.conflicts.is_empty() && state.user("ann").is_none());
+    assert!(state.certificates.len() > 50, "changes must be accepted again after the merge");
+}
+
+#[test]
 fn newer_state_outlasts_a_restored_node_that_boots_first() {
     assert_needs(&[SafetyRule::DetectDivergence], schedules::boot_a_restored_node_first);
 }

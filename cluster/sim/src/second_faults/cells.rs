@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::sync::Mutex;
 
 use komainu_protocol::redundancy::FailureEffect;
-use komainu_state::timing::Timing;
+use komainu_state::timing::ABSENCE_TIMEOUT;
 
 use super::fault::Fault::{self, *};
 use super::site::{self, GROUP, SHORT_ABSENCE, Site, WITNESS};
@@ -73,7 +74,6 @@ impl Cell {
             Deaf(_) => matches!(a, OneWayCut(..)) && self.site.node_count() == 2,
             _ => false,
         };
-        let has_moved_votes = self.is_late || matches!(first, Stop(_));
         match self.site {
             _ if !has_healthy_balancer => false,
             Site::Witness | Site::WitnessOrStandalone
@@ -86,9 +86,9 @@ impl Cell {
             }
             Site::SafetyPair => false,
             _ => match (first.absent_node(), second) {
-                (Some(WITNESS), Stop(_)) if matches!(first, Crash(_) | Stop(_)) => true,
-                (Some(WITNESS), Stop(_)) => has_moved_votes,
-                (Some(_), _) => has_moved_votes && !second.touches(owner),
+                (Some(_), Stop(_)) if matches!(first, Crash(_) | Stop(_)) => true,
+                (Some(WITNESS), Stop(_)) => self.is_late,
+                (Some(_), _) => self.is_late && !second.touches(owner),
                 (None, Crash(node) | Stop(node)) => {
                     first == Distant(WITNESS) || first == Cut(1, 2) && node != WITNESS
                 }
@@ -127,7 +127,7 @@ impl Cell {
     }
 
     fn run_from_start(&self, seed: u64, verbose: bool) -> (World, Result<Outcome, String>) {
-        let absence_timeout = if self.is_late { SHORT_ABSENCE } else { Timing::default().absence_timeout() };
+        let absence_timeout = if self.is_late { SHORT_ABSENCE } else { ABSENCE_TIMEOUT };
         let mut w = self.site.build(seed, absence_timeout);
         w.verbose = verbose;
         let result = site::form(&mut w).and_then(|()| self.run(&mut w, |_| Ok(())));
@@ -136,19 +136,18 @@ impl Cell {
 }
 
 /// Runs every `stride`th cell from the cell `first`, and prints the counts. Returns the failures. If
-/// only one cell runs, its failure includes the transcript.
-pub(crate) fn enumerate(first: usize, stride: usize, threads: usize) -> Vec<String> {
+/// only one cell runs, its failure includes the transcript. The outcome of each cell goes to the file
+/// `matrix`, in which two releases can be compared.
+pub(crate) fn enumerate(first: usize, stride: usize, threads: usize, matrix: Option<&Path>) -> Vec<String> {
     let cells: Vec<(usize, Cell)> = Cell::all().into_iter().enumerate().skip(first).step_by(stride).collect();
-    let (counts, failures) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    let (outcomes, failures) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     for_each_seed(0..cells.len() as u64, threads, |at| {
         let (number, cell) = cells[at as usize];
         let run = std::panic::catch_unwind(|| cell.run_from_start(number as u64, cells.len() == 1));
         match run
             .map_or((Vec::new(), Err("a node panicked".to_owned())), |(w, result)| (w.transcript, result))
         {
-            (_, Ok(outcome)) => {
-                *counts.lock().expect("no panic").entry((cell.site, outcome)).or_insert(0) += 1
-            }
+            (_, Ok(outcome)) => _ = outcomes.lock().expect("no panic").insert(number, (cell, outcome)),
             (transcript, Err(why)) => {
                 let lines: String = transcript.iter().flat_map(|line| [line, "\n"]).collect();
                 failures.lock().expect("no panic").push(format!("{lines}cell {number}, {cell:?}: {why}"));
@@ -156,10 +155,21 @@ pub(crate) fn enumerate(first: usize, stride: usize, threads: usize) -> Vec<Stri
         }
         true
     });
-    for ((site, outcome), count) in counts.into_inner().expect("no panic") {
+    let (mut counts, mut lines) = (BTreeMap::new(), String::new());
+    for (cell, outcome) in outcomes.into_inner().expect("no panic").into_values() {
+        *counts.entry((cell.site, outcome)).or_insert(0) += 1;
+        lines += &format!("{cell:?}\t{outcome}\n");
+    }
+    for ((site, outcome), count) in counts {
         println!("{site:?}: {count} {outcome}");
     }
-    failures.into_inner().expect("no panic")
+    let mut failures = failures.into_inner().expect("no panic");
+    if let Some(path) = matrix {
+        let written =
+            path.parent().map_or(Ok(()), std::fs::create_dir_all).and_then(|()| std::fs::write(path, lines));
+        failures.extend(written.err().map(|error| format!("failed to write {}: {error}", path.display())));
+    }
+    failures
 }
 
 #[cfg(test)]
@@ -167,6 +177,6 @@ mod tests {
     /// `make sim` runs all cells.
     #[test]
     fn sample_of_fault_pairs_is_served_or_was_predicted() {
-        assert_eq!(super::enumerate(0, 29, 2), Vec::<String>::new());
+        assert_eq!(super::enumerate(0, 29, 2, None), Vec::<String>::new());
     }
 }

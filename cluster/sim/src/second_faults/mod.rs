@@ -2,13 +2,18 @@
 //!
 //! [`cells`] applies every ordered pair of faults. Clients must be served unless the nodes predicted the
 //! outage after the first fault. The random runs in [`stories`] add faults that end at any moment, and
-//! sequences of more than two steps.
+//! sequences of more than two steps. [`reboots`] and [`shutdowns`] check the promises of the manual's
+//! section *After a second fault*.
 
 mod cells;
 mod fault;
+mod reboots;
+mod shutdowns;
 mod site;
 mod stories;
 
 pub(super) use cells::enumerate;
+pub(super) use reboots::crash_at_every_step;
+pub(super) use shutdowns::run_sequences;
 pub use stories::FIRST_SECOND_FAULT_SEED;
 pub(super) use stories::run_story;

@@ -11,6 +11,7 @@ use komainu_state::{Change, Command};
 
 use super::fault::Fault;
 use crate::time::{MS, SimTime};
+use crate::timing_change::SLOW_TIMING;
 use crate::world::World;
 
 pub(super) const GROUP: GroupId = GroupId(1);
@@ -47,8 +48,22 @@ impl Site {
 
     /// Creates the machines, which do not run yet.
     pub(super) fn build(self, seed: u64, absence_timeout: Duration) -> World {
+        self.build_with_timing(seed, Timing::default(), absence_timeout)
+    }
+
+    /// Returns a whole cluster in which node 1 leads and owns the only group.
+    pub(super) fn start(self, timing: Timing, absence_timeout: Duration) -> Result<World, String> {
+        let mut w = self.build_with_timing(1, timing, absence_timeout);
+        (1..=self.node_count()).try_for_each(|node| w.start_node(node))?;
+        w.run_until(60_000 * MS, |w| voter_count(w) == w.machines.len())?;
+        w.submit_config_change(w.leader().ok_or("the cluster does not form")?, 1)?;
+        wait_until_whole(&mut w)?;
+        expect(w.group_owner(GROUP) == Some(1), "node 1 does not own the group").map(|()| w)
+    }
+
+    fn build_with_timing(self, seed: u64, timing: Timing, absence_timeout: Duration) -> World {
         let roles = [Role::Balancer, Role::Balancer, Role::Witness];
-        let mut w = World::new(seed, &roles[..self.node_count() as usize], Timing::default());
+        let mut w = World::new(seed, &roles[..self.node_count() as usize], timing);
         w.encode_heartbeats = false;
         w.service_network.carries_backup_heartbeats = self != Site::Witness;
         w.has_broken_quorum = self == Site::WitnessOrStandalone;
@@ -63,6 +78,50 @@ impl Site {
         }
         w
     }
+}
+
+/// Returns both kinds of cluster with a witness, each without and with slow timing.
+pub(super) fn witness_sites_and_timings() -> impl Iterator<Item = (Site, bool)> {
+    [Site::Witness, Site::WitnessOrStandalone].into_iter().flat_map(|site| [(site, false), (site, true)])
+}
+
+/// Returns the default timing, or the slow one that the manual recommends for virtual machines.
+pub(super) fn timing(is_slow: bool) -> Timing {
+    if is_slow { SLOW_TIMING } else { Timing::default() }
+}
+
+/// Returns the number of voters in the leader's view.
+pub(super) fn voter_count(w: &World) -> usize {
+    w.leader().and_then(|node| w.node_process(node)).map_or(0, |p| p.raft_core.voters().count())
+}
+
+/// Checks that every node votes again, that the owner leads, and that no acknowledged change is lost.
+pub(super) fn wait_until_whole(w: &mut World) -> Result<(), String> {
+    let is_whole = |w: &World| {
+        let Some(leader) =
+            w.leader().filter(|n| w.group_owner(GROUP) == Some(*n)).and_then(|n| w.node_process(n))
+        else {
+            return false;
+        };
+        let state = leader.raft_core.applied_state();
+        let is_in_step = |node: &u64| {
+            w.node_process(*node).is_some_and(|p| {
+                p.raft_core.applied_state().index == state.index
+                    && leader.raft_core.voters().any(|id| id == p.raft_core.raft_id())
+                    && !p.raft_core.has_state_to_offer()
+            })
+        };
+        voter_count(w) == w.machines.len()
+            && state.members.iter().all(|member| member.voter)
+            && w.machines.keys().all(is_in_step)
+    };
+    // A leader repeats a failed transfer only after 30 s.
+    for _ in 0..2 {
+        expect(w.run_until(w.now + 60_000 * MS, is_whole)?, "the cluster does not become whole")?;
+        w.run_for(1_200 * MS)?;
+    }
+    let owner = w.group_owner(GROUP).and_then(|node| w.node_process(node));
+    w.invariant_checker.check_no_change_lost(owner.ok_or("the group has no owner")?.raft_core.applied_state())
 }
 
 /// Starts the nodes, and applies a configuration with one group. Node 1 then leads and owns it.
@@ -97,9 +156,10 @@ pub(super) fn apply_and_settle(w: &mut World, fault: Fault) -> Result<(), String
         submit(w, "x".repeat(2_000), Change::Health { verdicts: Vec::new() })?;
     }
     let absence = w.machines[&1].absence_timeout;
+    let disk_test_interval = (absence.as_nanos() as SimTime / 3).min(10_000 * MS);
     let vote_changes =
         if absence == SHORT_ABSENCE { absence.as_nanos() as SimTime + VOTE_CHANGE_TIME } else { 0 };
-    w.run_for(fault.reaction_time(absence.as_nanos() as SimTime / 3) + vote_changes)
+    w.run_for(fault.reaction_time(disk_test_interval) + vote_changes)
 }
 
 /// Returns whether a balancer that can reach the clients serves them steadily within `limit`.
@@ -121,6 +181,18 @@ pub(super) fn is_served_within(w: &mut World, limit: SimTime) -> Result<bool, St
         }
     }
     Ok(false)
+}
+
+/// Returns whether clients are served within the time that a boot and a loss of the quorum take.
+pub(super) fn is_served_in_time(w: &mut World) -> Result<bool, String> {
+    let election = w.machines[&1].timing.max_election_timeout.as_nanos() as SimTime;
+    // A lease from before the fault must not count.
+    w.run_for(election)?;
+    is_served_within(w, 7_000 * MS + 5 * election)
+}
+
+pub(super) fn expect_service(w: &mut World, when: &str) -> Result<(), String> {
+    expect(is_served_in_time(w)?, &format!("clients are not served {when}"))
 }
 
 /// Returns the outage that the nodes predict for `fault`. Every node with a prediction must agree.

@@ -8,7 +8,9 @@ use komainu_state::api::HealthObservation;
 
 use super::cells::Cell;
 use super::fault::Fault::{self, *};
-use super::site::{self, GROUP, SHORT_ABSENCE, Site, WITNESS, expect};
+use super::site::{
+    self, GROUP, SHORT_ABSENCE, Site, WITNESS, expect, expect_service, voter_count, wait_until_whole,
+};
 use crate::history::{self, HistoryAction};
 use crate::random::Random;
 use crate::time::MS;
@@ -20,13 +22,14 @@ pub const FIRST_SECOND_FAULT_SEED: u64 = 3 << 40;
 type Story = fn(&mut World, &mut Random, Site) -> Result<(), String>;
 
 /// The stories, each with the kinds of cluster that it applies to.
-const STORIES: [(Story, &[Site]); 16] = [
+const STORIES: [(Story, &[Site]); 17] = [
     (two_faults, &Site::ALL),
     (two_faults, &[Site::Witness]),
     (partition_and_second_fault, &[Site::Witness]),
     (switchover_without_witness, &[Site::Witness]),
     (flapping_witness, &[Site::Witness, Site::WitnessOrStandalone]),
     (site_shutdown, &[Site::Witness]),
+    (second_node_stops, &[Site::Witness]),
     (witness_leads, &[Site::Witness]),
     (removal, &[Site::Witness, Site::AvailabilityPair]),
     (balancer_is_removed, &[Site::Witness, Site::WitnessOrStandalone]),
@@ -60,14 +63,6 @@ fn owner(w: &World) -> Result<u64, String> {
     w.group_owner(GROUP).ok_or_else(|| "the group has no owner".to_owned())
 }
 
-fn voter_count(w: &World) -> usize {
-    w.leader().and_then(|node| w.node_process(node)).map_or(0, |p| p.raft_core.voters().count())
-}
-
-fn expect_service(w: &mut World, when: &str) -> Result<(), String> {
-    expect(site::is_served_within(w, 8_000 * MS)?, &format!("clients are not served {when}"))
-}
-
 /// Applies and repairs a few faults. Most waits end near a change of the voters.
 fn brief_faults(w: &mut World, r: &mut Random, site: Site) -> Result<(), String> {
     let (all, mut active) = (Fault::all(site.node_count()), Vec::<Fault>::new());
@@ -88,33 +83,7 @@ fn brief_faults(w: &mut World, r: &mut Random, site: Site) -> Result<(), String>
         w.run_for(earliest * MS + r.below(300 * MS))?;
     }
     active.into_iter().try_for_each(|fault| fault.repair(w))?;
-    expect_whole_cluster(w)
-}
-
-/// Checks that every node votes again, that the owner leads, and that no acknowledged change is lost.
-fn expect_whole_cluster(w: &mut World) -> Result<(), String> {
-    let is_whole = |w: &World| {
-        let Some(leader) =
-            w.leader().filter(|n| w.group_owner(GROUP) == Some(*n)).and_then(|n| w.node_process(n))
-        else {
-            return false;
-        };
-        let is_in_step = |node: &u64| {
-            w.node_process(*node).is_some_and(|p| {
-                p.raft_core.applied_state().index == leader.raft_core.applied_state().index
-                    && leader.raft_core.voters().any(|id| id == p.raft_core.raft_id())
-                    && !p.raft_core.has_state_to_offer()
-            })
-        };
-        voter_count(w) == w.machines.len() && w.machines.keys().all(is_in_step)
-    };
-    // A leader repeats a failed transfer only after 30 s.
-    for _ in 0..2 {
-        expect(w.run_until(w.now + 40_000 * MS, is_whole)?, "the cluster does not become whole")?;
-        w.run_for(1_200 * MS)?;
-    }
-    let leader = w.node_process(owner(w)?).ok_or("the owner does not run")?;
-    w.invariant_checker.check_no_change_lost(leader.raft_core.applied_state())
+    wait_until_whole(w)
 }
 
 fn two_faults(w: &mut World, r: &mut Random, site: Site) -> Result<(), String> {
@@ -162,7 +131,7 @@ fn flapping_witness(w: &mut World, r: &mut Random, _: Site) -> Result<(), String
         fault.repair(w)?;
         watch(w, r)?;
     }
-    expect_whole_cluster(w)
+    wait_until_whole(w)
 }
 
 /// Both balancers stop before the witness. Any two nodes can then restart the cluster.
@@ -170,11 +139,21 @@ fn site_shutdown(w: &mut World, r: &mut Random, _: Site) -> Result<(), String> {
     let first = 1 + r.below(2);
     for node in [first, 3 - first, WITNESS] {
         Stop(node).apply(w)?;
-        w.run_for(r.below(2) * r.below(1_000 * MS))?;
+        w.run_for(*pick(r, &[0, 500, 2_500, 2_500]) * MS)?;
     }
-    let absent = 1 + r.below(3);
+    let absent = *pick(r, &[first, 3 - first, 3 - first, WITNESS]);
     (1..=3).filter(|node| *node != absent).try_for_each(|node| w.start_node(node))?;
     expect_service(w, "after two nodes have booted")
+}
+
+/// A second node stops cleanly before the first one has lost its vote.
+fn second_node_stops(w: &mut World, r: &mut Random, _: Site) -> Result<(), String> {
+    let balancer = 1 + r.below(2);
+    let [first, second] = *pick(r, &[[balancer, WITNESS], [WITNESS, balancer]]);
+    Stop(first).apply(w)?;
+    w.run_for(r.below(1_000 * MS))?;
+    Stop(second).apply(w)?;
+    expect_service(w, "after the second stop")
 }
 
 /// The witness leads while one balancer stops. It must not become the only voter.
@@ -315,7 +294,7 @@ fn change_without_disks(w: &mut World, r: &mut Random, _: Site) -> Result<(), St
     w.run_for(100 * MS)?;
     [Crash(1), Crash(2)].iter().try_for_each(|fault| fault.apply(w))?;
     [Crash(1), Crash(2)].iter().try_for_each(|fault| fault.repair(w))?;
-    expect_whole_cluster(w)
+    wait_until_whole(w)
 }
 
 /// The owner must stop using a dead backend, and use it again, although too few disks work.

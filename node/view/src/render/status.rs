@@ -90,7 +90,7 @@ pub fn format_status(status: &wire::StatusResponse, selection: &ServiceSelection
                 "cluster  leader {leader}, term {}, revision {}, {}{solo}",
                 cluster.term,
                 cluster.revision,
-                describe_quorum(&cluster.quorum)
+                describe_quorum(&cluster.quorum, cluster.solo && cluster.members.len() > 2)
             ),
         );
         if let Some(pending) = &cluster.pending_confirm {
@@ -189,9 +189,10 @@ fn format_cluster_totals(status: &wire::StatusResponse) -> String {
     )
 }
 
-/// Says which nodes must run in a quorum mode of the API.
-fn describe_quorum(mode: &str) -> &str {
+/// Says which nodes must run in a quorum mode of the API. The API reports the last of several nodes as a pair.
+fn describe_quorum(mode: &str, is_last_of_several: bool) -> &str {
     match mode {
+        _ if is_last_of_several => "one voting node",
         "witness" => "a majority of the voters must run",
         "pair-availability" => "either node can continue alone",
         "pair-safety" => "both voting nodes must run",

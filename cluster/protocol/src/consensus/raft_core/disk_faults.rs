@@ -1,5 +1,7 @@
 //! Tests the disk, and bypasses it where [`crate::consensus::disk_watch`] allows that.
 
+use std::time::Duration;
+
 use komainu_proto::domain::NodeId;
 use komainu_state::rules::SafetyRule;
 
@@ -8,7 +10,9 @@ use crate::consensus::api::{ClockReading, Output};
 use crate::consensus::standalone;
 use crate::gossip::VoteObstacle;
 
-/// The disk is tested this often within the absence timeout.
+/// The interval between two tests of the disk.
+const DISK_TEST_INTERVAL: Duration = Duration::from_secs(10);
+/// The disk is tested at least this often within the absence timeout.
 const DISK_TESTS_PER_ABSENCE_TIMEOUT: u32 = 3;
 
 impl RaftStateMachine {
@@ -47,7 +51,8 @@ impl RaftStateMachine {
             };
             replica.applied_state.members.iter().any(|m| cannot_write(m.node.id))
         };
-        let interval = replica.config.absence_timeout / DISK_TESTS_PER_ABSENCE_TIMEOUT;
+        let interval =
+            DISK_TEST_INTERVAL.min(replica.config.absence_timeout / DISK_TESTS_PER_ABSENCE_TIMEOUT);
         if !SafetyRule::DiskTest.is_disabled()
             && replica.disk.start_test_if_due(interval, is_suspect, replica.now.monotonic)
         {

@@ -48,12 +48,15 @@ impl RaftStateMachine {
     }
 
     pub(super) fn enter_standalone(&mut self, cause: StandaloneCause<'_>) {
-        self.standalone_tracker.stop_probing(&mut self.replica);
+        if cause != StandaloneCause::PeerLost {
+            self.standalone_tracker.network_check.forget_claims();
+        }
+        self.standalone_tracker.network_check.set_probing(&mut self.replica, false);
         let (timeline, me) = standalone::start_standalone_log_history(&mut self.replica, cause);
         let (snapshot, log) = self.replica.first_snapshot(timeline - 1);
         self.restart_with_log(me, log, self.replica.applied_state.index);
         let number = self.replica.persist_first_snapshot(snapshot);
-        self.standalone_tracker.prepare_standalone_log_history(timeline, number);
+        self.standalone_tracker.prepare_standalone_log_history(&self.replica, timeline, number);
         self.replica.lock_lease_state_machine().begin_standalone_log_history();
     }
 
@@ -85,7 +88,8 @@ impl RaftStateMachine {
             false => "the cluster has continued without this node",
         };
         tracing::warn!(to = node.0, timeline, "{why}: this node rejoins as a new member");
-        self.standalone_tracker.stop_probing(&mut self.replica);
+        self.standalone_tracker.network_check.forget_claims();
+        self.standalone_tracker.network_check.set_probing(&mut self.replica, false);
         self.continue_without_store();
         let seq = self.replica.pending_writes.register_write(0, true);
         self.replica.outputs.push_back(Output::Persist(StoreWrite {

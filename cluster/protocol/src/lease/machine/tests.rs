@@ -56,7 +56,7 @@ pub(super) fn test_node(n: u64) -> LeaseStateMachine {
         raft_id_random_part: 7,
         two_node_partition_policy: crate::pair::TwoNodePartitionPolicy::Safety,
         no_quorum_policy: Default::default(),
-        absence_timeout: Timing::default().absence_timeout(),
+        absence_timeout: komainu_state::timing::ABSENCE_TIMEOUT,
         earlier_promise_duration: Duration::ZERO,
         replication_format: NEWEST_REPLICATION_FORMAT,
     };
