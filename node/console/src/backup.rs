@@ -58,7 +58,9 @@ pub(super) async fn download(
 
 /// Replaces the cluster secret.
 pub(super) async fn rotate_secret(State(site): State<Arc<ConsoleState>>, posted: PostedForm) -> Response {
-    let rotated = call!(site, posted.user, secret_rotate, SecretRotateRequest::default()).await;
+    let request =
+        SecretRotateRequest { skip_unreachable: false, replace_ca: posted.fields.has("replace_ca") };
+    let rotated = call!(site, posted.user, secret_rotate, request).await;
     render_page(&site, &posted.user, rotated.map(|done| done.nodes)).await
 }
 

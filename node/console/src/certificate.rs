@@ -3,8 +3,9 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use komainu_admin::authority::CertificateAndKey;
 use komainu_config::node::Console;
@@ -14,7 +15,7 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::ResolvesServerCert;
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio_rustls::TlsAcceptor;
 
@@ -22,12 +23,55 @@ use tokio_rustls::TlsAcceptor;
 /// across restarts, so that browsers keep trusting the certificate.
 const SELF_SIGNED_CERT_KEY_FILENAMES: (&str, &str) = ("console.crt", "console.key");
 
+/// The console's own certificate. It is loaded again when its file has changed, as it does with a new CA.
+#[derive(Debug)]
+pub(super) struct OwnCertificate {
+    files: Option<(PathBuf, PathBuf)>,
+    /// The certificate, and the modification time of its file.
+    loaded: Mutex<(Arc<CertifiedKey>, Option<SystemTime>)>,
+}
+
+impl OwnCertificate {
+    /// Loads the certificate.
+    ///
+    /// # Errors
+    /// See [`load_own`].
+    pub(super) fn load(config: &NodeConfig, console: &Console) -> Result<OwnCertificate, String> {
+        let files = console.certificate_files.clone();
+        let modified_at = files.as_ref().and_then(|(certificate, _)| modification_time(certificate));
+        Ok(OwnCertificate { files, loaded: Mutex::new((load_own(config, console)?, modified_at)) })
+    }
+
+    /// Returns the newest certificate that has matched its key.
+    pub(super) fn current(&self) -> Arc<CertifiedKey> {
+        let mut loaded = komainu_system::lock(&self.loaded);
+        if let Some((certificate, key)) = &self.files
+            && let modified_at = modification_time(certificate)
+            && modified_at != loaded.1
+            && let Ok(new) = load(certificate, key)
+        {
+            *loaded = (new, modified_at);
+        }
+        loaded.0.clone()
+    }
+}
+
+impl ResolvesServerCert for OwnCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+}
+
+pub(super) fn modification_time(path: &Path) -> Option<SystemTime> {
+    std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
+}
+
 /// Returns the certificate from the node file, or a self-signed one if the node file names none.
 ///
 /// # Errors
 /// Returns a message for the user if a file cannot be read or written, or if the key does not match
 /// the certificate.
-pub(super) fn load_own(config: &NodeConfig, console: &Console) -> Result<Arc<CertifiedKey>, String> {
+fn load_own(config: &NodeConfig, console: &Console) -> Result<Arc<CertifiedKey>, String> {
     if let Some((cert_file, key_file)) = &console.certificate_files {
         return load(cert_file, key_file);
     }

@@ -88,7 +88,6 @@ use komainu_config::NodeConfig;
 use komainu_system::priority::lower_thread_priority;
 use listen::Listener;
 use lockout::LoginLockout;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use uploads::Uploads;
@@ -105,7 +104,7 @@ const MAX_BLOCKING_THREADS: usize = 2;
 /// A console that has bound its address and loaded its certificate, but is not serving yet.
 pub struct Console {
     listener: Listener,
-    certificate: Arc<CertifiedKey>,
+    certificate: Arc<certificate::OwnCertificate>,
     config: NodeConfig,
 }
 
@@ -117,8 +116,8 @@ impl Console {
     /// Returns a message for the user if the certificate or the address cannot be used.
     pub fn open(config: &NodeConfig) -> Result<Option<Console>, String> {
         let Some(console) = &config.console else { return Ok(None) };
-        let certificate = certificate::load_own(config, console)?;
-        let tls = certificate::tls_acceptor(Arc::new(SingleCertAndKey::from(certificate.clone())));
+        let certificate = Arc::new(certificate::OwnCertificate::load(config, console)?);
+        let tls = certificate::tls_acceptor(certificate.clone());
         let listener = Listener::open(console.listen, tls)
             .map_err(|reason| format!("console.listen: {}: {reason}", console.listen))?;
         Ok(Some(Console { listener, certificate, config: config.clone() }))

@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 use komainu_proto::domain::{NodeId, Protocol, Role};
 use komainu_state::State;
 pub(super) use listeners::VipListeners;
-use rustls::sign::CertifiedKey;
 use shared_certificate::SharedCertificate;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
+use crate::certificate::OwnCertificate;
 use crate::console_state::ConsoleState;
 
 /// The maximum number of management addresses. Further VIPs with the console's port are ignored.
@@ -42,7 +42,7 @@ pub(super) struct ManagementAddresses {
 /// Keeps the sessions, the management addresses and their certificate up to date, forever.
 pub(super) async fn follow_cluster(
     site: &ConsoleState,
-    own_certificate: Arc<CertifiedKey>,
+    own_certificate: Arc<OwnCertificate>,
     publisher: watch::Sender<Option<ManagementAddresses>>,
 ) {
     let Some(console) = &site.config.console else { return std::future::pending().await };

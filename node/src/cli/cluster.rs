@@ -163,10 +163,13 @@ pub async fn run_node_command(
                     &last_balancer_warning(&status::fetch_cluster_status(client).await?, &name),
                 )?;
             }
-            client
-                .await_response_with_timeout(admin.node_leave(NodeLeaveRequest { node: name }))
-                .await?
-                .members
+            let request = NodeLeaveRequest { node: name.clone() };
+            let members = client.await_response_with_timeout(admin.node_leave(request)).await?.members;
+            output.print_progress(&format!(
+                "{name} still has the cluster's keys. To make them worthless, run `komainu secret rotate`, with \
+                 --replace-ca if it was a balancer"
+            ));
+            members
         }
         NodeCommand::Drain { name, wait } => {
             let members = set_node_drained(client, &name, true).await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use komainu_admin::api::{self, Context, Listeners, NodeQueryHandler};
+use komainu_admin::authority::replacement::AuthorityPaths;
 use komainu_admin::invitation::{Invitations, JoinService};
 use komainu_admin::metrics;
 use komainu_admin::record::HistoryStore;
@@ -136,7 +137,9 @@ impl Node {
             balancer,
             data_path_choice_reason: choice.map(|choice| choice.reason).unwrap_or_default().into(),
             cluster_secret,
-            secret_rotation: Arc::new(Participant::new(secret, secret_file)),
+            secret_rotation: Arc::new(
+                Participant::new(secret, secret_file).with_authority(AuthorityPaths::of_node(config)),
+            ),
             data_dir: config.data_dir.clone(),
             node_file: config.config_file_path.clone(),
             node_addresses: Arc::default(),

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use komainu_cluster::node_names::node_name;
 use komainu_cluster::{ClusterView, MemberView};
-use komainu_proto::admin::SecretRotateResponse;
+use komainu_proto::admin::{SecretRotateRequest, SecretRotateResponse};
 use komainu_proto::cluster::{RotationQuery, node_answer::Answer, node_query::Query};
-use komainu_proto::domain::NodeId;
+use komainu_proto::domain::{NodeId, Role};
 use tonic::Status;
 
 use super::context::Context;
@@ -17,16 +17,22 @@ use crate::secret_rotation::Rotation;
 /// How long a node may take for one step, which includes a write to its disk.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Rotates the secret. With `skip_unreachable`, members that do not respond are locked out.
+/// Rotates the secret, and first the CA if the request says so. With `skip_unreachable`, members that do not respond are locked out.
 ///
 /// # Errors
 /// Fails if the cluster has no leader, or if a member does not complete a step.
-pub async fn rotate(context: Context, skip_unreachable: bool) -> Result<SecretRotateResponse, Status> {
+pub async fn rotate(context: Context, request: SecretRotateRequest) -> Result<SecretRotateResponse, Status> {
+    let SecretRotateRequest { skip_unreachable, replace_ca } = request;
     context.encryption_key("this node has no cluster secret")?;
     let view = context.cluster.current_cluster_view();
     if view.leader.is_none() {
         return Err(Status::failed_precondition(
             "the cluster has no leader, so this node may not know all members; see `komainu status`",
+        ));
+    }
+    if replace_ca && view.node.role == Role::Witness {
+        return Err(Status::failed_precondition(
+            "a witness must not see the key of the CA; run the command on a balancer",
         ));
     }
     let members: Vec<&MemberView> = view.members.iter().filter(|m| m.raft_id.is_some()).collect();
@@ -59,14 +65,33 @@ pub async fn rotate(context: Context, skip_unreachable: bool) -> Result<SecretRo
             names(&absent).join(" and ")
         )));
     }
-    rotation.complete(&ask).await.map_err(|status| {
+    if let Some(node) = rotation.node_that_keeps_ca().filter(|_| replace_ca) {
+        return Err(Status::failed_precondition(format!(
+            "nothing was changed, because {} runs a release that cannot replace the CA; upgrade it first",
+            name(node)
+        )));
+    }
+    let complete = async {
+        if !replace_ca {
+            return rotation.complete(&ask).await.map(|()| false);
+        }
+        let ca_replaced = rotation.replace_ca(&ask).await?;
+        let ids: Vec<NodeId> = present.iter().map(|m| m.node.id).collect();
+        let second = Rotation::begin(&ids, &ask).await?;
+        if let Some(lost) = ids.iter().find(|id| !second.includes(**id)) {
+            return Err(Status::unavailable(format!("{} no longer responds", name(*lost))));
+        }
+        second.complete(&ask).await.map(|()| ca_replaced)
+    };
+    let ca_replaced = complete.await.map_err(|status| {
         Status::aborted(format!(
             "the rotation was interrupted ({}). The cluster keeps working, but the old secret may still be \
-             valid; run `komainu secret rotate` again",
-            status.message()
+             valid; run `komainu secret rotate{}` again",
+            status.message(),
+            if replace_ca { " --replace-ca" } else { "" }
         ))
     })?;
-    Ok(SecretRotateResponse { nodes: names(&present), skipped_nodes: names(&absent) })
+    Ok(SecretRotateResponse { nodes: names(&present), skipped_nodes: names(&absent), ca_replaced })
 }
 
 /// Returns whether the cluster keeps its leader without the `absent` members.

@@ -6,6 +6,7 @@
 //! authentication only, so a stolen one grants no admin access.
 
 pub mod expiry;
+pub mod replacement;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use komainu_config::files::{CERTIFICATE_LABEL, PRIVATE_KEY_LABEL, read_pem};
 use komainu_proto::domain::UserRole;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PublicKeyData,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -155,19 +156,7 @@ impl CertificateAuthority {
         replacements: &[(String, String)],
     ) -> Option<Result<CertificateAndKey, String>> {
         let der = CertificateDer::from_pem_slice(old.as_bytes()).ok()?;
-        let (_, old) = X509Certificate::from_der(&der).ok()?;
-        let alternatives = old
-            .subject_alternative_name()
-            .ok()?
-            .filter(|_| old.issuer().to_string().ends_with(CA_COMMON_NAME))?;
-        let names = alternatives.value.general_names.iter().filter_map(|name| match *name {
-            GeneralName::DNSName(name) => Some(name.to_owned()),
-            GeneralName::IPAddress(bytes) => {
-                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-                v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
-            }
-            _ => None,
-        });
+        let names = names_in_own_certificate(&X509Certificate::from_der(&der).ok()?.1)?.into_iter();
         let replace = |name: String| {
             replacements.iter().find(|(old, _)| *old == name).map_or(name, |(_, new)| new.clone())
         };
@@ -189,6 +178,19 @@ impl CertificateAuthority {
         addresses: &[String],
         days: Option<u16>,
     ) -> Result<CertificateAndKey, String> {
+        let own = KeyPair::generate().map_err(certificate_generation_error)?;
+        let certificate = self.sign(purpose, name, addresses, days, &own)?;
+        Ok(CertificateAndKey { certificate, key: own.serialize_pem() })
+    }
+
+    fn sign(
+        &self,
+        purpose: CertificatePurpose,
+        name: &str,
+        addresses: &[String],
+        days: Option<u16>,
+        key: &impl PublicKeyData,
+    ) -> Result<String, String> {
         let mut params = CertificateParams::new(addresses).map_err(|error| {
             format!(
                 "{}: invalid address for a certificate: {error}; expected IP addresses or host names",
@@ -211,10 +213,23 @@ impl CertificateAuthority {
             CertificatePurpose::Node => ExtendedKeyUsagePurpose::ServerAuth,
             CertificatePurpose::Client(_) => ExtendedKeyUsagePurpose::ClientAuth,
         }];
-        let own = KeyPair::generate().map_err(certificate_generation_error)?;
-        let certificate = params.signed_by(&own, &self.issuer).map_err(certificate_generation_error)?.pem();
-        Ok(CertificateAndKey { certificate, key: own.serialize_pem() })
+        Ok(params.signed_by(key, &self.issuer).map_err(certificate_generation_error)?.pem())
     }
+}
+
+/// Returns the host names and addresses in a certificate, if a CA of Komainu has issued it.
+fn names_in_own_certificate(certificate: &X509Certificate<'_>) -> Option<Vec<String>> {
+    let is_own = certificate.issuer().to_string().ends_with(CA_COMMON_NAME);
+    let alternatives = certificate.subject_alternative_name().ok()?.filter(|_| is_own)?;
+    let names = alternatives.value.general_names.iter().filter_map(|name| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    });
+    Some(names.collect())
 }
 
 /// Checks that `name` is valid both as a common name and as a file name.

@@ -1,7 +1,7 @@
 //! Encrypts a secret for the holder of a one-time X25519 key.
 
 use komainu_state::encryption::ClusterKey;
-use komainu_state::keyring::{SECRET_LEN, Secret};
+use komainu_state::keyring::SECRET_LEN;
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
@@ -22,9 +22,8 @@ impl OneTimeKey {
     }
 
     /// Decrypts the output of [`seal`].
-    pub(super) fn open(self, public_key: &[u8], sealed: &[u8]) -> Option<Secret> {
-        let plain = self.shared_key(public_key)?.decrypt_stored_secret(PURPOSE, sealed)?;
-        plain.try_into().ok().map(Secret)
+    pub(super) fn open(self, public_key: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        self.shared_key(public_key)?.decrypt_stored_secret(PURPOSE, sealed)
     }
 
     fn shared_key(self, other: &[u8]) -> Option<ClusterKey> {
@@ -40,9 +39,9 @@ impl OneTimeKey {
 }
 
 /// Encrypts `secret` for the holder of `public_key`. Returns the sender's public key and the ciphertext.
-pub(super) fn seal(secret: Secret, public_key: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
+pub(super) fn seal(secret: &[u8], public_key: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
     let own = OneTimeKey::generate()?;
     let public = own.public.clone();
     let key = own.shared_key(public_key).ok_or("a node sent an invalid public key")?;
-    Ok((public, key.encrypt_stored_secret(PURPOSE, &secret.0).map_err(|error| error.to_string())?))
+    Ok((public, key.encrypt_stored_secret(PURPOSE, secret).map_err(|error| error.to_string())?))
 }

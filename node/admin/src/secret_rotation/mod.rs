@@ -19,13 +19,17 @@ use komainu_proto::cluster::rotation_query::Step;
 use komainu_proto::cluster::{RotationAnswer, RotationQuery};
 use komainu_proto::domain::NodeId;
 use komainu_state::encryption::ClusterKey;
+use prost::Message as _;
 use tonic::{Code, Status};
 
 pub use self::participant::Participant;
+use crate::authority::CertificateAuthority;
 
 /// The former secret stays valid for this long after the last node has stopped using it. Messages
 /// in transit arrive meanwhile, and the nodes prepare new death notices.
 const OVERLAP: Duration = Duration::from_secs(2);
+/// The admin API has closed the connections of the former CA's clients after this time.
+const CA_RELOAD_TIME: Duration = Duration::from_millis(2500);
 
 /// A rotation that has begun, and has changed nothing yet.
 pub(crate) struct Rotation {
@@ -63,6 +67,38 @@ impl Rotation {
         self.nodes.iter().any(|(id, _)| *id == node)
     }
 
+    /// Returns the first node that runs a release which cannot replace the CA.
+    pub(crate) fn node_that_keeps_ca(&self) -> Option<NodeId> {
+        self.nodes.iter().find(|(_, answer)| answer.ca_files.is_none()).map(|(node, _)| *node)
+    }
+
+    /// Gives all nodes a new CA instead of a new secret. Returns whether any node uses Komainu's CA.
+    ///
+    /// The secret must be replaced afterwards and not before, because the former CA's certificates can
+    /// fetch the current secret with a join code.
+    pub(crate) async fn replace_ca<F>(
+        &self,
+        ask: &impl Fn(NodeId, RotationQuery) -> F,
+    ) -> Result<bool, Status>
+    where
+        F: Future<Output = Result<RotationAnswer, Status>>,
+    {
+        let ca = CertificateAuthority::generate().map_err(Status::internal)?;
+        let mut is_used = false;
+        for (node, answer) in &self.nodes {
+            let Some(files) = answer.ca_files.as_ref().filter(|files| files.trusts_ca) else { continue };
+            let new = ca.replacement_for(files).map_err(Status::internal)?.encode_to_vec();
+            let (public_key, sealed_secret) =
+                exchange::seal(&new, &answer.public_key).map_err(Status::internal)?;
+            ask(*node, RotationQuery { public_key, sealed_secret, ..self.query(Step::ReplaceCa) }).await?;
+            is_used = true;
+        }
+        if is_used {
+            tokio::time::sleep(CA_RELOAD_TIME).await;
+        }
+        Ok(is_used)
+    }
+
     /// Takes all nodes through the remaining steps.
     pub(crate) async fn complete<F>(&self, ask: &impl Fn(NodeId, RotationQuery) -> F) -> Result<(), Status>
     where
@@ -74,7 +110,7 @@ impl Rotation {
             self.nodes.iter().map(|(_, node)| node.fingerprint.clone()).collect();
         for (node, answer) in &self.nodes {
             let (public_key, sealed_secret) =
-                exchange::seal(new, &answer.public_key).map_err(Status::internal)?;
+                exchange::seal(&new.0, &answer.public_key).map_err(Status::internal)?;
             let fingerprints_in_use = fingerprints_in_use.clone();
             ask(
                 *node,

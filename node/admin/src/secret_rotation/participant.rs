@@ -5,15 +5,17 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use komainu_proto::cluster::rotation_query::Step;
-use komainu_proto::cluster::{RotationAnswer, RotationQuery};
+use komainu_proto::cluster::{NewCa, RotationAnswer, RotationQuery};
 use komainu_proto::diagnostics::Warning;
 use komainu_state::encryption::ClusterKey;
 use komainu_state::keyring::{Keyring, MAX_SECRETS, Secret};
 use komainu_system::lock;
+use prost::Message as _;
 use tracing::info;
 
 use super::exchange::OneTimeKey;
 use crate::audit::AUDIT_LOG_TARGET;
+use crate::authority::replacement::AuthorityPaths;
 
 /// A rotation that has not ended after this time has been interrupted.
 const MAX_ROTATION_TIME: Duration = Duration::from_secs(15);
@@ -23,6 +25,7 @@ pub struct Participant {
     secret: ClusterKey,
     /// The key file, or `None` if the node has none.
     file: Option<PathBuf>,
+    authority_paths: AuthorityPaths,
     /// The newest rotation. Steps of any other are rejected, so concurrent rotations cannot leave
     /// two nodes without a common secret.
     session: Mutex<Option<Session>>,
@@ -38,7 +41,12 @@ struct Session {
 impl Participant {
     /// Creates the participant for `secret`, which was loaded from `file`.
     pub fn new(secret: ClusterKey, file: Option<PathBuf>) -> Self {
-        Participant { secret, file, session: Mutex::default() }
+        Participant { secret, file, authority_paths: AuthorityPaths::default(), session: Mutex::default() }
+    }
+
+    /// Names the files that a replacement of the CA changes.
+    pub fn with_authority(self, authority_paths: AuthorityPaths) -> Self {
+        Participant { authority_paths, ..self }
     }
 
     /// Performs one step. Its effect is on disk when this function returns.
@@ -55,6 +63,7 @@ impl Participant {
             let answer = RotationAnswer {
                 public_key: key.public.clone(),
                 fingerprint: keyring.current().fingerprint(),
+                ca_files: Some(self.authority_paths.describe()),
             };
             *session =
                 Some(Session { id: query.id, began_at: Instant::now(), key: Some(key), new_secret: None });
@@ -62,10 +71,16 @@ impl Participant {
         }
         let session = (session.as_mut().filter(|session| session.id == query.id))
             .ok_or("the node has restarted, or another rotation has begun")?;
+        let received = session.key.take().and_then(|key| key.open(&query.public_key, &query.sealed_secret));
         match (query.step(), session.new_secret) {
+            (Step::ReplaceCa, None) => {
+                let new = received.and_then(|plain| NewCa::decode(plain.as_slice()).ok());
+                self.authority_paths.install(&new.ok_or("failed to decrypt the new CA")?)?;
+                info!(target: AUDIT_LOG_TARGET, "the CA for remote administration was replaced");
+                return Ok(RotationAnswer::default());
+            }
             (Step::Accept, None) => {
-                let new =
-                    session.key.take().and_then(|key| key.open(&query.public_key, &query.sealed_secret));
+                let new = received.and_then(|plain| plain.try_into().ok()).map(Secret);
                 let new = new.ok_or("failed to decrypt the new secret")?;
                 keyring.accept(new, &query.fingerprints_in_use);
                 session.new_secret = Some(new);

@@ -9,6 +9,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use komainu_admin::authority::{CA_FILE_NAMES, CertificateAuthority, CertificatePurpose};
 use komainu_admin::shared_console::SharedConsole;
@@ -21,7 +22,7 @@ use rustls::sign::CertifiedKey;
 use tokio_rustls::TlsAcceptor;
 
 use super::MAX_ADDRESSES;
-use crate::certificate;
+use crate::certificate::{self, OwnCertificate};
 
 /// The file in `data_dir`. Its first line has the generation and the addresses, and PEM follows.
 const FILE_NAME: &str = "console-shared.pem";
@@ -34,27 +35,26 @@ pub(super) struct SharedCertificate<'s> {
     /// The certificate that this node presents and has stored.
     adopted: Option<ConsoleCertificate>,
     /// The certificate that the node file names.
-    configured: Option<Arc<CertifiedKey>>,
+    configured: Option<Arc<OwnCertificate>>,
     /// The directory of that certificate, in which `komainu setup` also stores the cluster's CA.
     ca_dir: Option<PathBuf>,
-    /// Whether the CA was replaced after the stored certificate was written.
-    has_new_ca: bool,
+    /// A CA whose file is newer than this has replaced the one that issued the certificate.
+    issued_at: Option<SystemTime>,
 }
 
 impl<'s> SharedCertificate<'s> {
     /// Loads the stored certificate, if there is one, into `shared`.
-    pub(super) fn load(config: &NodeConfig, shared: &'s SharedConsole, own: Arc<CertifiedKey>) -> Self {
+    pub(super) fn load(config: &NodeConfig, shared: &'s SharedConsole, own: Arc<OwnCertificate>) -> Self {
         let file = config.data_dir.join(FILE_NAME);
         let files = config.console.as_ref().and_then(|console| console.certificate_files.as_ref());
         let ca_dir = files.and_then(|(certificate, _)| certificate.parent()).map(Path::to_owned);
-        let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-        let ca_modified = ca_dir.as_ref().and_then(|dir| modified(&dir.join(CA_FILE_NAMES.0)));
-        let has_new_ca = modified(&file).is_some_and(|stored| Some(stored) < ca_modified);
+        let ca_modified_at = ca_modification_time(ca_dir.as_deref());
+        let issued_at = certificate::modification_time(&file).or(ca_modified_at);
         let adopted = read_file(&file);
         if let Some(stored) = &adopted {
             shared.offer_certificate(stored.clone());
         }
-        SharedCertificate { shared, file, adopted, configured: files.map(|_| own), ca_dir, has_new_ca }
+        SharedCertificate { shared, file, adopted, configured: files.map(|_| own), ca_dir, issued_at }
     }
 
     /// Returns whether another node has sent a newer certificate.
@@ -68,10 +68,11 @@ impl<'s> SharedCertificate<'s> {
         let current = self.shared.certificate().unwrap_or_default();
         let mut names: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
         let is_valid = names.iter().all(|name| current.addresses.contains(name));
-        if names.is_empty() || (is_valid && !self.has_new_ca) {
+        let ca_modified_at = ca_modification_time(self.ca_dir.as_deref());
+        if names.is_empty() || (is_valid && ca_modified_at <= self.issued_at) {
             return false;
         }
-        self.has_new_ca = false;
+        self.issued_at = self.issued_at.max(ca_modified_at);
         // Keep the other addresses. Otherwise, nodes whose consoles have different ports would keep
         // replacing each other's certificates.
         let others: Vec<String> = current.addresses.into_iter().filter(|a| !names.contains(a)).collect();
@@ -102,9 +103,13 @@ impl<'s> SharedCertificate<'s> {
             }
         }
         let shared = parse_pem(&self.adopted.insert(newest).pem)?;
-        let (configured, addresses) = (self.configured.clone(), addresses.clone());
+        let (configured, addresses) = (self.configured.as_ref().map(|own| own.current()), addresses.clone());
         Some(certificate::tls_acceptor(Arc::new(CertificateChoice { configured, shared, addresses })))
     }
+}
+
+fn ca_modification_time(dir: Option<&Path>) -> Option<SystemTime> {
+    certificate::modification_time(&dir?.join(CA_FILE_NAMES.0))
 }
 
 /// Presents the certificate from the node file if it is valid for the name that the browser used,

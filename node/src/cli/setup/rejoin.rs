@@ -2,9 +2,13 @@
 
 use std::path::Path;
 
+use komainu_admin::authority::replacement::AuthorityPaths;
+use komainu_admin::authority::{CA_FILE_NAMES, CertificateAndKey, CertificateAuthority};
 use komainu_admin::invitation::code::JoinCode;
 use komainu_config::NodeConfig;
 use komainu_config::node::DEFAULT_NODE_FILE_PATH;
+use komainu_proto::cluster::{AcceptResponse, NewCa};
+use komainu_state::atomic_file::replace_file;
 use komainu_state::encryption::ClusterKey;
 use komainu_state::keyring::Keyring;
 
@@ -13,7 +17,7 @@ use super::service;
 use crate::cli::CliError;
 use crate::cli::output::Output;
 
-/// Replaces this node's secret with that of the inviting node. The node keeps its files and its state.
+/// Replaces this node's secret and CA with those of the inviting node. The node keeps its files and its state.
 pub(super) async fn fetch_new_secret(
     output: &Output,
     config: &NodeConfig,
@@ -34,6 +38,7 @@ pub(super) async fn fetch_new_secret(
             secret_file.display()
         )));
     };
+    replace_ca(config, &answer).map_err(CliError::new)?;
     own.replace_keyring(new, secret_file).map_err(|error| {
         CliError::new(format!("failed to write {}: {error}; run as root", secret_file.display()))
     })?;
@@ -47,4 +52,31 @@ pub(super) async fn fetch_new_secret(
     output.print_json_or_text(&value, || {
         format!("{} has the current cluster secret, and {next}\n", config.name)
     })
+}
+
+/// Installs the inviting node's CA, if the rotation has replaced it. This node would otherwise let a
+/// removed balancer in again.
+fn replace_ca(config: &NodeConfig, answer: &AcceptResponse) -> Result<(), String> {
+    let (paths, certificate) = (AuthorityPaths::of_node(config), answer.authority_certificate.clone());
+    let (files, Some(admin)) = (paths.describe(), &config.admin) else { return Ok(()) };
+    let own =
+        std::fs::read_to_string(admin.client_ca_file.with_file_name(CA_FILE_NAMES.0)).unwrap_or_default();
+    // An empty certificate means that the inviting node has no CA key.
+    if !files.trusts_ca || own.contains(certificate.trim()) {
+        return Ok(());
+    }
+    if !answer.authority_key.is_empty() {
+        let ca = CertificateAndKey { certificate, key: answer.authority_key.clone() };
+        return paths.install(&CertificateAuthority::from_certificate_and_key(ca)?.replacement_for(&files)?);
+    }
+    // A witness gets a certificate with a new key instead of the key of the CA.
+    let own =
+        [(&admin.key_file, &answer.node_key, 0o600), (&admin.cert_file, &answer.node_certificate, 0o644)];
+    for (path, text, mode) in
+        own.into_iter().filter(|_| !files.certificates.is_empty() && !answer.node_key.is_empty())
+    {
+        replace_file(path, text.as_bytes(), mode)
+            .map_err(|error| format!("failed to write {}: {error}; run as root", path.display()))?;
+    }
+    paths.install(&NewCa { certificate, ..NewCa::default() })
 }

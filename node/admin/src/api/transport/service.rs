@@ -718,11 +718,14 @@ impl Admin for AdminService {
     ) -> Result<Response<komainu_proto::admin::SecretRotateResponse>, Status> {
         let who = self.authorize(&request, "SecretRotate")?.name;
         info!(target: AUDIT_LOG_TARGET, who, "requested a rotation of the cluster secret");
+        if request.get_ref().replace_ca && crate::identity::client_certificate(request.extensions()).is_some()
+        {
+            return Err(Status::failed_precondition(
+                "a new CA would close this connection; log in to a balancer, and run the command there with sudo",
+            ));
+        }
         // The task finishes the rotation even if the client disconnects.
-        let rotation = tokio::spawn(crate::api::rotation::rotate(
-            self.context.clone(),
-            request.get_ref().skip_unreachable,
-        ));
+        let rotation = tokio::spawn(crate::api::rotation::rotate(self.context.clone(), request.into_inner()));
         Ok(Response::new(rotation.await.map_err(|error| Status::internal(error.to_string()))??))
     }
 
