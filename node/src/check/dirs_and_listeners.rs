@@ -215,6 +215,10 @@ fn check_listener(
                 io::ErrorKind::AddrInUse => {
                     "stop the process that uses the port (find it with `ss -lpn`), or choose another port"
                 }
+                io::ErrorKind::AddrNotAvailable if field == "cluster.listen" => {
+                    "add the listen address to this machine (see `ip address`); if the machine's address has \
+                     changed, run `komainu node renumber ADDRESS`"
+                }
                 io::ErrorKind::AddrNotAvailable => {
                     "add the listen address to this machine, or use one of its addresses (see `ip address`)"
                 }

@@ -462,7 +462,7 @@ pub struct SetupArgs {
     #[arg(long, value_name = "IP[:PORT]", conflicts_with = "join")]
     pub witness: Option<String>,
     /// Policy for a balancer that has lost the quorum: wait for an operator, or continue in standalone
-    /// mode at the risk of a split brain [default: wait]
+    /// mode after probing the network [default: standalone; wait in a cloud, behind a router or without a gateway]
     #[arg(long, value_name = "wait|standalone", conflicts_with = "join")]
     pub no_quorum: Option<String>,
     /// Address of the web console, or none to disable it [default: the --listen address, port 7803]
@@ -677,6 +677,10 @@ pub enum SecretCommand {
         /// Go on without the members that do not respond. Each of them then needs a join code
         #[arg(long)]
         skip_unreachable: bool,
+        /// Replace the CA for remote administration too, as is needed after a balancer has been removed.
+        /// All client certificates become invalid
+        #[arg(long)]
+        replace_ca: bool,
     },
 }
 
@@ -785,6 +789,9 @@ pub enum NodeCommand {
         /// The new address [default port: the current one]
         #[arg(value_name = "IP[:PORT]")]
         address: String,
+        /// The new address of another node that has moved at the same time. Can be repeated
+        #[arg(long = "peer", value_name = "ID=IP[:PORT]")]
+        peers: Vec<String>,
         #[command(flatten)]
         options: RestartOptions,
     },

@@ -46,8 +46,8 @@ fn dispatch(cli: Cli) -> Result<ExitCode, CliError> {
             block_on(change_local_node(&output, IdentityChange::Name(name), options))
                 .map(|()| ExitCode::SUCCESS)
         }
-        Command::Node(NodeCommand::Renumber { address, options }) => {
-            block_on(change_local_node(&output, IdentityChange::Address(address), options))
+        Command::Node(NodeCommand::Renumber { address, peers, options }) => {
+            block_on(change_local_node(&output, IdentityChange::Address { address, peers }, options))
                 .map(|()| ExitCode::SUCCESS)
         }
         Command::Monitor { process, liveness_lock, listen, leases, routes } => {
@@ -146,8 +146,8 @@ async fn run_remote_command(client: &mut Client, output: &Output, command: Comma
         Command::Certificate(command) => {
             http_certificate::run_certificate_command(client, output, command).await
         }
-        Command::Secret(SecretCommand::Rotate { skip_unreachable }) => {
-            super::secret::rotate(client, output, skip_unreachable).await
+        Command::Secret(SecretCommand::Rotate { skip_unreachable, replace_ca }) => {
+            super::secret::rotate(client, output, skip_unreachable, replace_ca).await
         }
         Command::User(command) => user::run_user_command(client, output, command).await,
         Command::Alert(command) => alert::run_alert_command(client, output, command).await,

@@ -2,6 +2,7 @@
 //! privileges. It is the entry point of the container image.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use komainu_state::atomic_file::replace_file;
@@ -19,6 +20,9 @@ pub(super) async fn prepare_directory(output: &Output, args: WitnessArgs) -> Res
     let dir = std::path::absolute(&args.dir).map_err(|error| CliError::new(format!("--dir: {error}")))?;
     let (config, used) = (dir.join("node.toml"), dir.join(USED_CODE_FILE));
     let is_set_up = config.exists() && !setup::file::is_setup_unfinished(&config);
+    // Kubernetes gives a volume's `fsGroup` access to every file at each start, and the image has no shell.
+    // If this fails, loading the key reports its permissions.
+    let _ = fs::set_permissions(setup::key_file_path(&config), fs::Permissions::from_mode(0o600));
     if let Some(address) = args.advertise.as_ref().filter(|_| is_set_up) {
         node_identity::renumber_stopped_node(output, &config, address).await?;
     }

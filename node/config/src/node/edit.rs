@@ -97,21 +97,39 @@ impl NodeFileEditor {
     /// Changes the address of the peer `id` from `old` to `new`. Returns whether the file lists the
     /// peer at `old`.
     pub fn move_peer(&mut self, id: NodeId, old: SocketAddr, new: SocketAddr) -> bool {
-        let cluster = self.0.get_mut("cluster").and_then(Item::as_table_like_mut);
-        let peers: Vec<&mut dyn TableLike> = match cluster.and_then(|cluster| cluster.get_mut("peer")) {
-            Some(Item::ArrayOfTables(all)) => all.iter_mut().map(|peer| peer as &mut dyn TableLike).collect(),
-            Some(Item::Value(Value::Array(all))) => all
-                .iter_mut()
-                .filter_map(|peer| Some(peer.as_inline_table_mut()? as &mut dyn TableLike))
-                .collect(),
-            _ => Vec::new(),
+        let has_old_address = |peer: &&mut dyn TableLike| {
+            peer.get("address").and_then(Item::as_str).and_then(|text| text.parse().ok()) == Some(old)
         };
-        let is_wanted = |peer: &&mut dyn TableLike| {
-            peer.get("id").and_then(Item::as_integer) == Some(id.0.cast_signed())
-                && peer.get("address").and_then(Item::as_str).and_then(|text| text.parse().ok()) == Some(old)
-        };
-        let found = peers.into_iter().find(is_wanted);
+        let found = self.peer_mut(id).filter(has_old_address);
         found.map(|peer| set_keeping_comment(peer, "address", new.to_string().into())).is_some()
+    }
+
+    /// Sets the address of peer `id`. Adds the peer if the file does not list it, because it joined later.
+    pub fn set_peer_address(&mut self, id: NodeId, address: SocketAddr) {
+        if let Some(peer) = self.peer_mut(id) {
+            return set_keeping_comment(peer, "address", address.to_string().into());
+        }
+        let fields = [("id", Value::from(id.0.cast_signed())), ("address", address.to_string().into())];
+        let peer = toml_edit::InlineTable::from_iter(fields);
+        let Some(cluster) = self.0.get_mut("cluster").and_then(Item::as_table_like_mut) else { return };
+        match cluster.entry("peer").or_insert(Item::Value(Value::Array(Default::default()))) {
+            Item::ArrayOfTables(all) => all.push(peer.into_table()),
+            Item::Value(Value::Array(all)) => all.push(peer),
+            _ => {}
+        }
+    }
+
+    fn peer_mut(&mut self, id: NodeId) -> Option<&mut dyn TableLike> {
+        let peers: Vec<&mut dyn TableLike> =
+            match self.0.get_mut("cluster")?.as_table_like_mut()?.get_mut("peer")? {
+                Item::ArrayOfTables(all) => all.iter_mut().map(|peer| peer as &mut dyn TableLike).collect(),
+                Item::Value(Value::Array(all)) => all
+                    .iter_mut()
+                    .filter_map(|peer| Some(peer.as_inline_table_mut()? as &mut dyn TableLike))
+                    .collect(),
+                _ => Vec::new(),
+            };
+        peers.into_iter().find(|peer| peer.get("id").and_then(Item::as_integer) == Some(id.0.cast_signed()))
     }
 }
 

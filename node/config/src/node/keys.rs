@@ -113,7 +113,8 @@ pub fn node_keys() -> Vec<Key> {
             /// `safety`. Both nodes must have the same value.
             pair: String = Pair::Availability.to_string();
             /// Without a quorum, the last balancer of a cluster with a witness can `wait` for an
-            /// operator, or continue in `standalone` mode at the risk of a split brain.
+            /// operator, or continue in `standalone` mode at the risk of a split brain. `setup` writes
+            /// `standalone` where a balancer can probe its network.
             no_quorum: String = NoQuorum::Wait.to_string();
             /// The file with the cluster secret, which peers and stored certificates need. Generate it with
             /// `komainu keygen -o FILE`, copy it to every node, and let only its owner read it.

@@ -2,6 +2,7 @@
 //! its daemon as an upgrade does. The other nodes learn the new identity from its heartbeats.
 
 pub(super) mod files;
+mod peers;
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -31,8 +32,11 @@ const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The change that the user has asked for.
 pub(super) enum IdentityChange {
     Name(String),
-    /// The address as the user typed it.
-    Address(String),
+    /// This node's address and those of moved peers, as the user typed them.
+    Address {
+        address: String,
+        peers: Vec<String>,
+    },
 }
 
 /// Gives this node another name or address.
@@ -42,11 +46,16 @@ pub(super) async fn change_local_node(
     options: RestartOptions,
 ) -> Result<(), CliError> {
     let config = NodeConfig::load(&options.config)?;
+    let moved_peers = match &change {
+        IdentityChange::Address { peers, .. } => peers::parse_moves(&config, peers)?,
+        IdentityChange::Name(_) => Vec::new(),
+    };
     let new = new_identity(&config, change)?;
     let mut file = NodeFileEditor::load(&options.config).map_err(CliError::new)?;
     let changes = files::change_identity(&config, &mut file, &new, |path| fs::read_to_string(path).ok());
     let changes = changes.map_err(CliError::new)?;
-    NodeConfig::parse(&options.config.display().to_string(), &file.to_text())?;
+    moved_peers.iter().for_each(|(id, address)| file.set_peer_address(*id, *address));
+    let changed = NodeConfig::parse(&options.config.display().to_string(), &file.to_text())?;
     let write_files = || {
         for new in &changes.new_files {
             replace_file(&new.path, new.text.as_bytes(), new.mode).map_err(|error| {
@@ -78,6 +87,9 @@ pub(super) async fn change_local_node(
         rename_preferred_node(&Client::connect(&local).await?, output, &old_name, &new.name).await?;
     } else {
         write_files()?;
+        if moved_peers.is_empty() && new.address != config.cluster.as_ref().map(|old| old.address()) {
+            peers::warn_unless_one_responds(output, &changed).await;
+        }
     }
     for path in &changes.obsolete_files {
         // A certificate that stays behind does no harm.
@@ -96,7 +108,10 @@ pub(super) async fn renumber_stopped_node(
     path: &Path,
     address: &str,
 ) -> Result<(), CliError> {
-    let (config, change) = (NodeConfig::load(path)?, || IdentityChange::Address(address.to_owned()));
+    let (config, change) = (NodeConfig::load(path)?, || IdentityChange::Address {
+        address: address.to_owned(),
+        peers: Vec::new(),
+    });
     let is_current =
         new_identity(&config, change())?.address == config.cluster.as_ref().map(|old| old.address());
     if is_current || crate::check::daemon_is_running(&config) {
@@ -138,7 +153,7 @@ fn new_identity(config: &NodeConfig, change: IdentityChange) -> Result<NewIdenti
                 "{name:?} is not a node name: use 1 to 63 letters, digits, '-', '_' or '.'"
             )));
         }
-        IdentityChange::Address(text) => text,
+        IdentityChange::Address { address, .. } => address,
     };
     let old = old.ok_or_else(|| {
         CliError::new("the node file has no [cluster] table, so this node has no cluster address")

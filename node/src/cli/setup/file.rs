@@ -161,6 +161,7 @@ impl NodeFile {
             let _ = writeln!(t, "pair = {}", quoted(pair));
         }
         if self.no_quorum_policy != NoQuorum::Wait {
+            t += "# With a witness, the last balancer continues alone if its gateway answers. \"wait\" never has two owners.\n";
             let _ = writeln!(t, "no_quorum = {}", quoted(self.no_quorum_policy.as_str()));
         }
         for peer in &self.peers {

@@ -9,6 +9,7 @@
 //! | [`join_request`] | Redeems a join code. The server side is [`komainu_admin::invitation`]. |
 //! | `distance` | Timing settings that suit the round trip to the other nodes. |
 //! | `listeners` | The addresses for remote administration and the console. |
+//! | `no_quorum` | What the last balancer does without a quorum. |
 //! | `rejoin` | Gives a node the secret of a rotation that it has missed. |
 //! | `witness` | The address and the certificates of a witness. |
 //! | [`service`] | The systemd service. |
@@ -25,6 +26,7 @@ pub mod service;
 
 mod distance;
 mod listeners;
+mod no_quorum;
 mod rejoin;
 mod witness;
 
@@ -143,7 +145,7 @@ pub async fn run_setup_command(output: &Output, args: SetupArgs) -> Result<(), C
     let prompt_mode = PromptMode::new(args.yes);
     let mut plan = match &args.join {
         None => {
-            let mut plan = plan_first_node(&args, &machine, prompt_mode)?;
+            let mut plan = plan_first_node(output, &args, &machine, prompt_mode)?;
             let (peers, most) =
                 (plan.node_file.peers.iter().map(|peer| peer.address), Timing::default().max_round_trip());
             let timing_toml =
@@ -182,8 +184,12 @@ pub async fn run_setup_command(output: &Output, args: SetupArgs) -> Result<(), C
     }
     if args.no_start {
         written.keep_on_disk();
+        let invite = match args.join.is_none() && (args.peer.is_some() || args.witness.is_some()) {
+            true => ", and get the other nodes' join codes with `komainu node invite ID`",
+            false => "",
+        };
         output.print_progress(&format!(
-            "wrote {}; nothing was started; start the daemon with `komainu run -c {}`",
+            "wrote {}; nothing was started; start the daemon with `komainu run -c {}`{invite}",
             args.config.display(),
             args.config.display()
         ));
@@ -265,6 +271,7 @@ fn format_next_steps(file: &NodeFile, codes: &[(Peer, NodeInviteResponse)], join
 
 /// Determines the settings of the first node of a new cluster from options and prompts.
 fn plan_first_node(
+    output: &Output,
     args: &SetupArgs,
     machine: &DetectedMachine,
     prompt_mode: PromptMode,
@@ -319,12 +326,10 @@ fn plan_first_node(
              partition; add a third machine",
         ));
     }
-    let has_witness = peers.iter().any(|peer| peer.role == Role::Witness);
-    let no_quorum_policy = choose_no_quorum_policy(
-        args,
-        cloud.is_some(),
-        if has_witness { prompt_mode } else { PromptMode::Unattended },
-    )?;
+    let is_cloud =
+        cloud.is_some() || args.cloud.is_none() && Cloud::detect_for_interface(&interface).is_some();
+    let network = no_quorum::Network { is_cloud, has_gateway: gateway.is_some(), peers: &peers };
+    let no_quorum_policy = no_quorum::choose_policy(output, args, &network, prompt_mode)?;
     let file = NodeFile {
         id: NodeId(1),
         name,
@@ -350,31 +355,6 @@ fn plan_first_node(
         CertificateAuthority::load(&args.config.with_file_name(CERTIFICATE_DIR)).map_err(CliError::new)?;
     let authority = known.map_or_else(CertificateAuthority::generate, Ok).map_err(CliError::new)?;
     Ok(SetupPlan { node_file: file, cluster_key: secret, ca: Some(authority), witness_certificates: None })
-}
-
-/// Determines what the last balancer does without a quorum. On a cloud network, it can only wait.
-fn choose_no_quorum_policy(
-    args: &SetupArgs,
-    is_cloud: bool,
-    prompt_mode: PromptMode,
-) -> Result<NoQuorum, CliError> {
-    let question = Question {
-        text: "If the witness and one balancer both fail, should the other balancer `wait` for you, or continue \
-            in `standalone` mode at the risk of a split brain?",
-        option_name: "--no-quorum",
-        option_value: args.no_quorum.clone(),
-        default_value: Some(NoQuorum::Wait.to_string()),
-    };
-    question.prompt_required(
-        if is_cloud { PromptMode::Unattended } else { prompt_mode },
-        |policy: &NoQuorum| match is_cloud && *policy == NoQuorum::Standalone {
-            true => {
-                Err("on a cloud network, a balancer cannot probe whether another one serves; use wait"
-                    .to_owned())
-            }
-            false => Ok(()),
-        },
-    )
 }
 
 /// Returns the local address on the route to `peer`, which may be on a different network from the
@@ -505,7 +485,9 @@ async fn plan_joining_node(
         .as_ref()
         .map_or(Ok(None), |interface| self::choose_cloud_provider(args, interface, prompt_mode))?;
     let no_quorum_policy = answer.no_quorum.parse().unwrap_or(NoQuorum::Wait);
-    if role == Role::Witness && no_quorum_policy == NoQuorum::Wait {
+    if role == Role::Witness && no_quorum_policy == NoQuorum::Standalone {
+        output.print_progress(&no_quorum::explanation(no_quorum_policy, None));
+    } else if role == Role::Witness {
         output.print_progress(
             "if this witness and one balancer both fail, the other balancer waits for `komainu node force`. To let \
              it continue by itself, set no_quorum = \"standalone\" under [cluster] on both balancers",
@@ -531,7 +513,11 @@ async fn plan_joining_node(
         advertise,
         secret_file: key_file_path(&args.config),
         two_node_policy: Some(answer.pair).filter(|pair| !pair.is_empty() && pair != "availability"),
-        no_quorum_policy: if role == Role::Balancer { no_quorum_policy } else { NoQuorum::Wait },
+        no_quorum_policy: if role == Role::Balancer && cloud.is_none() {
+            no_quorum_policy
+        } else {
+            NoQuorum::Wait
+        },
         peers,
         timing_toml: timing_toml.unwrap_or(answer.timing),
         admin: None,
@@ -682,7 +668,7 @@ fn choose_cloud_provider(
     question.prompt_optional(if is_open { prompt_mode } else { PromptMode::Unattended }, |_| Ok(()))
 }
 
-fn key_file_path(config: &Path) -> PathBuf {
+pub(super) fn key_file_path(config: &Path) -> PathBuf {
     config.with_file_name(CLUSTER_KEY_FILE_NAME)
 }
 
@@ -862,7 +848,12 @@ mod tests {
     }
 
     fn setup_error_text(options: &[&str]) -> String {
-        match plan_first_node(&parse_setup_args(options), &sample_machine(), PromptMode::Unattended) {
+        match plan_first_node(
+            &Output::new(false),
+            &parse_setup_args(options),
+            &sample_machine(),
+            PromptMode::Unattended,
+        ) {
             Err(CliError::Failed(lines)) => lines.join("\n"),
             other => panic!("{:?}", other.map(|plan| plan.node_file)),
         }
@@ -871,6 +862,7 @@ mod tests {
     #[test]
     fn defaults_produce_a_complete_node_file() {
         let SetupPlan { node_file: file, .. } = plan_first_node(
+            &Output::new(false),
             &parse_setup_args(&["--peer", "192.0.2.2", "--witness", "198.51.100.3:7900"]),
             &sample_machine(),
             PromptMode::Unattended,
