@@ -75,6 +75,7 @@ TXT
         container) cat <<'TXT'
 podman|podman|runs the witness's image
 runc|runc|is podman's runtime
+iptables|iptables|publishes the ports of a container
 TXT
             ;;
         test) cat <<'TXT'

@@ -4,7 +4,7 @@
 #   deploy/package/witness-image.sh target/release/komainu target/dist
 #
 # The archive is an OCI image layout that `podman load` and `docker load` read. It holds only the
-# binary and the libraries that the binary needs, so no base image and no container tool is required.
+# binary, the libraries that it needs and the root certificates, so no base image and no container tool is required.
 # shellcheck source=deploy/package/common.sh
 . "$(dirname "$0")/common.sh"
 
@@ -31,7 +31,12 @@ find "$root" -mindepth 1 -type d -empty -delete
 loader=$(readelf --program-headers "$root/usr/bin/komainu" | sed -n 's/.*interpreter: \(.*\)\]/\1/p')
 copy_libraries "$root/usr/bin/komainu"
 [ -e "$root$loader" ] || { mkdir -p "$root${loader%/*}" && ln -s "/lib/${loader##*/}" "$root$loader"; }
-for library in libc6 libgcc-s1; do
+# The witness sends the alert that both balancers are down. Only Mozilla's certificates are copied, because
+# the bundle in /etc also has those of the build machine's owner.
+mkdir -p "$root/etc/ssl/certs"
+cat /usr/share/ca-certificates/mozilla/*.crt >"$root/etc/ssl/certs/ca-certificates.crt" ||
+    { echo "witness-image.sh: the package ca-certificates is not installed" >&2; exit 1; }
+for library in libc6 libgcc-s1 ca-certificates; do
     [ ! -e "/usr/share/doc/$library/copyright" ] ||
         install -D -m 644 "/usr/share/doc/$library/copyright" "$root/usr/share/doc/$library/copyright"
 done
@@ -57,11 +62,12 @@ store_blob() {
 
 layer=$(store_blob layer layer.v1.tar)
 jq -n --arg architecture "$debian_arch" --arg user "$user:$user" --arg state $state --argjson layer "$layer" \
-    --arg created "$(date --utc --date "@$built" +%FT%TZ)" '{
+    --arg version "$version" --arg created "$(date --utc --date "@$built" +%FT%TZ)" '{
         architecture: $architecture, os: "linux", created: $created,
         config: {
             User: $user, Entrypoint: ["/usr/bin/komainu", "witness"],
             Env: ["PATH=/usr/bin", "KOMAINU_NODE=unix:\($state)/run/admin.sock"],
+            Labels: {"org.opencontainers.image.version": $version},
             Volumes: {($state): {}}, ExposedPorts: {"7800/tcp": {}, "7800/udp": {}}
         },
         rootfs: {type: "layers", diff_ids: [$layer.digest]}
@@ -70,13 +76,14 @@ config=$(store_blob config config.v1+json)
 jq -n --argjson config "$config" --argjson layer "$layer" \
     '{schemaVersion: 2, mediaType: "application/vnd.oci.image.manifest.v1+json", config: $config, layers: [$layer]}' \
     >"$layout/manifest"
-name=localhost/komainu-witness:latest
-store_blob manifest manifest.v1+json | jq --arg name $name \
-    '{schemaVersion: 2, manifests: [. + {annotations: {"org.opencontainers.image.ref.name": $name}}]}' >"$layout/index.json"
+names=$(jq -n --arg version "${version//[^A-Za-z0-9._-]/-}" '["localhost/komainu-witness:" + ($version, "latest")]')
+# Podman 4.3 rejects a compressed archive whose index has more than one name.
+store_blob manifest manifest.v1+json | jq --argjson names "$names" \
+    '{schemaVersion: 2, manifests: [. + {annotations: {"org.opencontainers.image.ref.name": $names[-1]}}]}' >"$layout/index.json"
 echo '{"imageLayoutVersion": "1.0.0"}' >"$layout/oci-layout"
 # Docker reads this file instead of the index.
-jq -n --arg name $name --argjson config "$config" --argjson layer "$layer" 'def blob: "blobs/" + (.digest | sub(":"; "/"));
-    [{Config: ($config | blob), RepoTags: [$name], Layers: [$layer | blob]}]' >"$layout/manifest.json"
+jq -n --argjson names "$names" --argjson config "$config" --argjson layer "$layer" 'def blob: "blobs/" + (.digest | sub(":"; "/"));
+    [{Config: ($config | blob), RepoTags: $names, Layers: [$layer | blob]}]' >"$layout/manifest.json"
 
 rm -f "$out"/komainu-witness-*-"$machine".oci.tar.gz
 package="$out/komainu-witness-$version-$machine.oci.tar.gz"
