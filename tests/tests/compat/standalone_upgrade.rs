@@ -1,4 +1,4 @@
-//! A rolling upgrade of a pair that starts in standalone mode.
+//! Rolling upgrades that begin while one node serves alone.
 
 use std::time::Duration;
 
@@ -88,4 +88,47 @@ fn pair_upgrades_from_standalone_mode_without_losing_a_change_or_a_connection() 
     start_upgraded_node(&mut bed, &pool, &standby);
     stop_node(&mut bed, &owner);
     start_upgraded_node(&mut bed, &pool, &owner);
+}
+
+/// The previous release gives the owner the only vote as soon as another node stops.
+#[test]
+fn cluster_whose_owner_has_the_only_vote_upgrades_without_losing_a_connection() {
+    let previous_release = include_str!("../../golden/releases.txt").lines().last().unwrap();
+    let old = release_binary(previous_release.split(' ').next().unwrap());
+    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
+    bed.cluster.node_names().iter().for_each(|node| bed.cluster.set_node_binary(node, Some(old.clone())));
+    let owner = bed.form_cluster(|lab| {
+        let mut config = standard_web_cluster_config(lab);
+        config.services_mut().iter_mut().for_each(|s| *s = with_tolerant_health_checks(s.clone()));
+        config
+    });
+    let standby = bed.other_balancer(&owner);
+    let pool =
+        ConnectionPool::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, ECHO_EXCHANGE_INTERVAL)
+            .unwrap();
+    pool.open_missing_connections(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    assert!(bed.cluster.terminate("wit", CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
+    let votes_alone = |s: &Status| s.cluster.members.iter().all(|m| m.voter == (m.name == owner));
+    bed.cluster.wait_for_status(&owner, "the only vote", CLUSTER_STATE_WAIT_TIMEOUT, votes_alone).unwrap();
+
+    for node in [&standby, &owner] {
+        assert!(bed.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
+        bed.cluster.set_node_binary(node, None);
+        bed.cluster.start(node).unwrap();
+        let is_synchronised = |s: &Status| {
+            s.cluster.members.iter().any(|m| m.name == *node && m.alive)
+                && !["standby_not_synchronised", "no_standby", "node_not_ready"]
+                    .iter()
+                    .any(|code| s.has_warning(code))
+        };
+        let peer = bed.other_balancer(node);
+        bed.cluster
+            .wait_for_status(&peer, "a ready standby", CLUSTER_STATE_WAIT_TIMEOUT, is_synchronised)
+            .unwrap();
+    }
+    bed.cluster.set_node_binary("wit", None);
+    bed.cluster.start("wit").unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    let liveness = pool.check_liveness(CLUSTER_STATE_WAIT_TIMEOUT);
+    assert_eq!((liveness.alive, liveness.broken), (CONNECTION_COUNT, 0), "{liveness:?}");
 }

@@ -76,6 +76,40 @@ fn cluster_serves_and_fails_over_after_each_step_of_its_life() {
 }
 
 #[test]
+fn site_whose_addresses_all_change_at_once_comes_together_again() {
+    let mut site = Site::set_up_pair(TestCpuDemand::Shared, None);
+    site.join("wit", "3", &["--role", "witness"]);
+    let hosts = [("lb1", 1), ("lb2", 2), ("wit", 3)];
+    for (host, id) in hosts {
+        site.bed.cluster.terminate(host, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        let machine = site.bed.host(host);
+        machine.remove_address(CLUSTER_SEGMENT, machine.ipv4_address(CLUSTER_SEGMENT), 24).unwrap();
+        machine.add_address(CLUSTER_SEGMENT, [10, 74, 0, id].into(), 24).unwrap();
+    }
+    for (host, id) in hosts {
+        let (address, file) = (format!("10.74.0.{id}"), site.path(host, "node.toml"));
+        let renumber = |peers: &[String]| {
+            let args = ["node", "renumber", &address, "--config", &file].into_iter();
+            let args: Vec<&str> = args.chain(peers.iter().map(String::as_str)).collect();
+            site.bed
+                .cluster
+                .run_cli_on_lab_host(host, &args)
+                .unwrap()
+                .require_success("renumber")
+                .unwrap()
+                .stderr
+        };
+        assert!(renumber(&[]).contains("--peer ID=ADDRESS"));
+        let others = (1..=3).filter(|other| *other != id);
+        renumber(&others.map(|other| format!("--peer={other}=10.74.0.{other}")).collect::<Vec<_>>());
+    }
+    site.bed.cluster.start_all().unwrap();
+    site.wait_until_whole();
+    site.cut_power_of_owner();
+    site.assert_nothing_mentions("198.51.100.");
+}
+
+#[test]
 #[ignore = "make life-cycle"]
 fn no_step_causes_a_gap_over_a_second() {
     live_through_all_steps(Site::set_up_pair(TestCpuDemand::Exclusive, None), Some(MAX_GAP));

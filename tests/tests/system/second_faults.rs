@@ -8,4 +8,6 @@ mod absent_nodes;
 mod delay_line;
 mod fixture;
 mod keepalived;
+mod reboots;
+mod serving_alone;
 mod unable_nodes;

@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_tests::TestCpuDemand;
+use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_tests::{GROUP_NAME, TestCpuDemand};
 
 use super::site::Site;
 use crate::setup::run_setup;
@@ -31,6 +32,7 @@ fn node_that_missed_a_rotation_is_locked_out_until_it_gets_a_join_code() {
     site.cli("lb1", &["alert", "add", "later", "https://127.0.0.2:9/secret-path"]);
 
     site.bed.cluster.start("lb2").unwrap();
+    site.wait_for_status("lb2", "the notice from lb1", |s| s.has_warning("locked_out"));
     for host in ["lb1", "lb2"] {
         let status = site.wait_for_status(host, "the warning", |s| s.has_warning("secret_mismatch"));
         assert!(status.warning("secret_mismatch").unwrap().text.contains("komainu setup --join"));
@@ -38,6 +40,19 @@ fn node_that_missed_a_rotation_is_locked_out_until_it_gets_a_join_code() {
     // The test bed would report a second owner.
     site.bed.probe_vips_and_count_claims(500);
     site.wait_until_served();
+    let refused = site.bed.cluster.run_cli_on_node("lb2", &["node", "force", "--yes"]).unwrap();
+    assert!(refused.stderr.contains("newer cluster secret"), "{refused:?}");
+
+    // The locked-out node boots first and takes over, but only until lb1 is back.
+    ["lb2", "lb1"]
+        .into_iter()
+        .for_each(|host| _ = site.bed.cluster.terminate(host, CLUSTER_STATE_WAIT_TIMEOUT).unwrap());
+    site.bed.cluster.start("lb2").unwrap();
+    site.wait_until_served();
+    site.bed.cluster.start("lb1").unwrap();
+    site.wait_for_status("lb1", "lb1 to serve", |s| s.group(GROUP_NAME).is_some_and(|g| g.lease_left_ms > 0));
+    site.wait_until_served();
+
     let refused = run_setup(&site.bed, "lb2", "lb2", &["--join", &earlier_code]);
     assert!(refused.stderr.contains("does not know this code"), "{refused:?}");
     site.set_up("lb2", "lb2", &["--join", &site.invite("lb2", "lb2", &[])]);
@@ -50,6 +65,72 @@ fn node_that_missed_a_rotation_is_locked_out_until_it_gets_a_join_code() {
     site.cli("lb1", &["backup", "restore", &backup, "--cluster-only", "--passphrase-file", &passphrase]);
     site.wait_until_whole();
     site.assert_user_and_certificate_exist();
+}
+
+#[test]
+fn removed_balancer_loses_its_power_with_the_ca_and_the_secret() {
+    let mut site = Site::set_up_pair(TestCpuDemand::Shared, None);
+    site.join("wit", "3", &["--role", "witness"]);
+    site.bed.cluster.terminate("lb2", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    let left = site.bed.cluster.cli_expect_success("lb1", &["node", "leave", "lb2", "--yes"]).unwrap();
+    assert!(left.stderr.contains("--replace-ca"), "{left:?}");
+    let issue = |site: &Site, host: &str, name: &str| {
+        let args = ["certificate", "client", name, "--role", "admin", "--dir", &site.path(host, "tls")];
+        site.bed.cluster.run_cli_on_lab_host(host, &args).unwrap().require_success("certificate").unwrap();
+    };
+    // The holder of the certificate trusts whatever CA the node has.
+    let call = |site: &Site, (host, name): (&str, &str), node: &str, command: &[&str]| {
+        let url = format!("https://{}:7801", site.bed.host(node).ipv4_address(CLUSTER_SEGMENT));
+        let [cert, key] = ["crt", "key"].map(|end| site.path(host, &format!("tls/{name}.{end}")));
+        let options =
+            ["--node", &url, "--ca", &site.path(node, "tls/ca.crt"), "--cert", &cert, "--key", &key];
+        site.bed.cluster.run_cli_on_lab_host(host, &[command, &options].concat()).unwrap()
+    };
+    let (removed, invite) = (("lb2", "kept"), ["node", "invite", "9"]);
+    issue(&site, "lb2", "kept");
+    assert!(site.cli("lb1", &["secret", "rotate"]).contains("--replace-ca"));
+    assert!(call(&site, removed, "lb1", &invite).status.success());
+    assert!(call(&site, removed, "lb1", &["secret", "rotate", "--replace-ca"]).stderr.contains("sudo"));
+
+    // The witness misses the procedure, and gets the new CA with its join code.
+    site.bed.cluster.terminate("wit", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    site.wait_for_status("lb1", "the witness to be missed", |status| status.has_warning("node_unreachable"));
+    assert!(
+        site.cli("lb1", &["secret", "rotate", "--replace-ca", "--skip-unreachable"])
+            .contains("CA was replaced")
+    );
+    let invited: serde_json::Value =
+        site.bed.cluster.run_cli_and_parse_json("lb1", &["node", "invite", "wit"]).unwrap();
+    site.set_up("wit", "wit", &["--join", invited["code"].as_str().unwrap()]);
+    site.bed.cluster.start("wit").unwrap();
+    site.wait_for_status("wit", "the leader", |status| status.cluster.leader == Some(1));
+    for name in ["first", "second"] {
+        issue(&site, "lb1", name);
+        for node in ["lb1", "wit"] {
+            let renewed = call(&site, ("lb1", name), node, &["version"]);
+            assert!(renewed.status.success(), "{node}: {renewed:?}");
+            assert!(!call(&site, removed, node, &invite).status.success(), "{node}");
+        }
+        if name == "first" {
+            site.cli("lb1", &["secret", "rotate", "--replace-ca"]);
+        }
+    }
+    assert!(!call(&site, ("lb1", "first"), "wit", &["version"]).status.success());
+    assert!(!site.file("wit", "tls/ca.key").exists());
+    let console = format!("https://{}:7803/login", site.bed.host("lb1").ipv4_address(CLUSTER_SEGMENT));
+    let mut curl = Command::new("curl");
+    curl.args([
+        "--silent",
+        "--show-error",
+        "--noproxy",
+        "*",
+        "--cacert",
+        &site.path("lb1", "tls/ca.crt"),
+        &console,
+    ]);
+    let page = site.bed.host("lb2").run_in_namespace(|| curl.output()).unwrap();
+    assert!(page.status.success(), "{page:?}");
+    site.wait_until_served();
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use komainu_lab::Host;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::topology::CLUSTER_SEGMENT;
@@ -106,21 +107,22 @@ fn witness_without_privileges_votes_from_behind_nat_and_shares_its_machine() {
     site.join("wit", "4", &["--role", "witness"]);
 }
 
-/// Removes a container and its storage.
-struct Podman(PathBuf);
+/// Runs podman on a machine of the lab. Dropping it removes the containers.
+struct Podman(Host, PathBuf);
 
 impl Podman {
     fn command(&self) -> Command {
         let mut command = Command::new("podman");
-        command.arg("--root").arg(self.0.join("storage")).arg("--runroot").arg(self.0.join("state"));
+        command.arg("--root").arg(self.1.join("storage")).arg("--runroot").arg(self.1.join("state"));
         command.args(["--storage-driver=vfs", "--cgroup-manager=cgroupfs", "--events-backend=none"]);
         // crun does not start on a host with both versions of cgroups.
-        command.arg("--runtime=runc").arg("--network-config-dir").arg(self.0.join("networks"));
+        command.arg("--runtime=runc").arg("--network-config-dir").arg(self.1.join("networks"));
         command
     }
 
     fn run(&self, args: &[&str]) -> String {
-        let output = self.command().args(args).output().expect("podman must be installed");
+        let output =
+            self.0.run_in_namespace(|| self.command().args(args).output()).expect("podman must be installed");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
@@ -128,7 +130,8 @@ impl Podman {
 
 impl Drop for Podman {
     fn drop(&mut self) {
-        let _ = self.command().args(["rm", "--all", "--force", "--time=0"]).output();
+        let _ =
+            self.0.run_in_namespace(|| self.command().args(["rm", "--all", "--force", "--time=0"]).output());
     }
 }
 
@@ -144,39 +147,55 @@ fn container_image_joins_with_a_code_and_decides_a_failover() {
         .output()
         .unwrap();
     assert!(built.status.success(), "{built:?}");
-    let podman = Podman(site.file("wit", ""));
+    let podman = Podman(site.bed.host("wit").clone(), site.file("wit", ""));
     podman.run(&["load", "--input", String::from_utf8(built.stdout).unwrap().trim()]);
-    let (public, log) = (forward_port(&site, 7800).to_string(), site.file("wit", "witness"));
+    let (public, log) = (site.bed.cluster.cluster_address("wit").to_string(), site.file("wit", "witness"));
+    let image = concat!("localhost/komainu-witness:", env!("CARGO_PKG_VERSION"));
+    podman.run(&["tag", "localhost/komainu-witness", image]);
     let start = |site: &Site, code: &str| {
         let mut command = podman.command();
-        // The container uses the network of the lab's machine.
         command.args([
             "run",
             "--rm",
-            "--name=witness",
-            "--network=host",
             "--timeout=300",
             "--ulimit=nofile=4096:4096",
             "--ulimit=nproc=4096:4096",
         ]);
         command.args([
+            "--name=witness",
             "--cap-drop=all",
             "--read-only",
             "--volume=witness:/var/lib/komainu",
-            "komainu-witness",
         ]);
-        command.args(["--name", "box", "--join", code, "--advertise", &public, "--listen", "0.0.0.0:7800"]);
+        command.args(["--publish=7800:7800/tcp", "--publish=7800:7800/udp", image]);
+        command.args(["--name", "box", "--join", code, "--advertise", &public]);
         site.bed.host("wit").start_process("podman", command, &log).unwrap()
     };
-    let first = start(&site, &site.invite("wit", "3", &["--role", "witness"]));
+    let stop = |site: &Site, container: Process| {
+        podman.run(&["stop", "witness"]);
+        assert!(container.wait(CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
+        site.wait_for_status("lb1", "the witness to be missed", |status| {
+            status.has_warning("node_unreachable")
+        });
+    };
+    let code = site.invite("wit", "3", &["--role", "witness"]);
+    let first = start(&site, &code);
     assert_witness_decides_failover(&mut site, &log);
     assert!(podman.run(&["exec", "witness", "komainu", "status"]).contains("lb1"));
+    let roots = site.path("wit", "roots.pem");
+    podman.run(&["cp", "witness:/etc/ssl/certs/ca-certificates.crt", &roots]);
+    assert!(std::fs::read_to_string(roots).unwrap().matches("BEGIN CERTIFICATE").count() > 50);
+
+    // The heartbeats keep a stale NAT entry alive. The volume gets the permissions that Kubernetes gives it.
+    stop(&site, first);
+    let volume = podman.run(&["volume", "inspect", "--format={{.Mountpoint}}", "witness"]);
+    assert!(Command::new("chmod").args(["-R", "g+rw", volume.trim()]).status().unwrap().success());
+    let second = start(&site, &code);
+    assert_witness_decides_failover(&mut site, &log);
 
     // A new container finds its state in the volume, and catches up with a rotation.
-    podman.run(&["stop", "witness"]);
-    assert!(first.wait(CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
-    site.wait_for_status("lb1", "the witness to be missed", |status| status.has_warning("node_unreachable"));
+    stop(&site, second);
     site.cli("lb1", &["secret", "rotate", "--skip-unreachable"]);
-    let _second = start(&site, &site.invite("wit", "box", &[]));
+    let _third = start(&site, &site.invite("wit", "box", &[]));
     assert_witness_decides_failover(&mut site, &log);
 }

@@ -11,13 +11,15 @@ fn start_with_roles(kind: Kind) -> (Site, String, String) {
 }
 
 #[test]
-fn votes_follow_the_nodes_through_clean_stops() {
+fn votes_move_only_at_the_second_clean_stop() {
     let (mut site, owner, standby) = start_with_roles(Kind::Witness);
     site.wait_for_prediction(&owner, "failover", "failover");
     site.wait_for_prediction(WITNESS, "no_effect", "no_effect");
 
     site.survive("the standby stops", |site| site.stop(&standby));
-    site.survive("the standby is stopped, the witness crashes", |site| site.crash(WITNESS));
+    assert!(site.bed.cluster.status(&owner).unwrap().cluster.members.iter().all(|m| m.voter));
+    site.wait_for_prediction(WITNESS, "no_quorum", "no_effect");
+    site.survive("the standby is stopped, the witness stops", |site| site.stop(WITNESS));
     site.wait_for_prediction(&owner, "no_standby", "no_standby");
 
     site.bed.cluster.start(&standby).unwrap();
@@ -33,7 +35,7 @@ fn votes_follow_the_nodes_through_clean_stops() {
     let (owner, standby) = (site.owner.clone(), site.standby.clone());
     site.wait_for_prediction(&owner, "failover", "failover");
 
-    // The last balancer gives the votes back, so the cluster does not depend on it for a cold start.
+    // The cluster does not depend on the last balancer for a cold start.
     [&standby, &owner, WITNESS].into_iter().for_each(|node| site.stop(node));
     site.survive("cold start without the last balancer", |site| {
         [&standby, WITNESS].into_iter().for_each(|node| site.bed.cluster.start(node).unwrap());
@@ -49,24 +51,6 @@ fn standby_stops_just_after_the_witness_has_died() {
     let drained = site.bed.cluster.cli_expect_success(&owner, &["node", "drain", &standby]).unwrap();
     assert!(!drained.stderr.contains("warning"), "{drained:?}");
     site.survive("the witness is dead, the standby stops", |site| site.stop(&standby));
-}
-
-#[test]
-#[ignore = "long: make second-faults"]
-fn owner_outlives_two_crashes_that_are_far_apart() {
-    for is_witness_first in [true, false] {
-        let (mut site, _, standby) = start_with_roles(Kind::Witness);
-        let [first, second] = if is_witness_first { [WITNESS, &standby] } else { [&standby, WITNESS] };
-        site.crash(first);
-        site.wait_for_prediction(second, "no_quorum", "no_effect");
-        site.wait_for_prediction(second, "no_effect", "no_effect");
-        let name = if is_witness_first {
-            "the witness is dead, the standby crashes"
-        } else {
-            "the standby is dead, the witness crashes"
-        };
-        site.survive(name, |site| site.crash(second));
-    }
 }
 
 #[test]
@@ -94,11 +78,11 @@ fn survivor_without_a_quorum_continues_if_the_setting_allows_it() {
 #[ignore = "long: make second-faults"]
 fn force_works_although_a_witness_without_a_vote_is_running() {
     let (mut site, owner, standby) = start_with_roles(Kind::Witness);
-    site.stop(WITNESS);
+    [&standby, WITNESS].into_iter().for_each(|node| site.stop(node));
     site.crash(&owner);
-    site.bed.cluster.start(WITNESS).unwrap();
+    [&standby, WITNESS].into_iter().for_each(|node| site.bed.cluster.start(node).unwrap());
     assert!(
-        site.wait_for_warning(&standby, "quorum_impossible").contains(&format!("The voters are: {owner}."))
+        site.wait_for_warning(&standby, "quorum_impossible").contains(&format!("The voters are: {owner}"))
     );
     let status = site.bed.cluster.status(&standby).unwrap();
     assert_eq!((status.cluster.leader, status.warnings[0].code.as_str()), (None, "quorum_impossible"));

@@ -11,7 +11,7 @@ use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::http_service::{CA_FILE, https_service, issue_pem_bundle};
 use komainu_tests::https::{HttpsConnection, RequestRepeater, tls_config_with_ca};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
+use komainu_tests::{GROUP_NAME, RELAXED_TIMING_TOML, TestBed, TestCpuDemand, vip};
 
 use crate::cluster::SmallDisk;
 
@@ -26,8 +26,10 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 const STEADY_ROUNDS: usize = 15;
 /// If this variable is set, each test has the machine to itself and uses the default timing.
 const MEASURE_ENV_VAR: &str = "KOMAINU_MEASURE_GAPS";
-/// The longest wait for a change of the voters, which follows 30 s of absence.
-const VOTE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest wait for a status. A broken disk shows only at its next test.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timing that the manual recommends for virtual machines.
+pub const VM_TIMING_TOML: &str = "[timing]\nbeat_ms = 500\nlease_ms = 3000\nelection_ms = [3600, 4500]\n";
 
 /// The kinds of cluster.
 #[derive(Clone, Copy, PartialEq)]
@@ -53,6 +55,16 @@ type Client = Box<dyn FnMut() -> bool + Send>;
 impl Site {
     pub fn start(kind: Kind) -> Site {
         Site::start_with(kind, |_| {})
+    }
+
+    /// Like [`Site::start`], but with the `[timing]` table `timing`, which is empty for the defaults.
+    pub fn start_with_timing(kind: Kind, timing: &str) -> Site {
+        Site::start_with(kind, |bed| {
+            for path in bed.cluster.node_names().iter().map(|node| bed.cluster.node_file_path(node)) {
+                let text = std::fs::read_to_string(path).unwrap().replace(RELAXED_TIMING_TOML, "");
+                std::fs::write(path, text + timing).unwrap();
+            }
+        })
     }
 
     /// Like [`Site::start`], but calls `prepare` before the nodes start.
@@ -94,6 +106,7 @@ impl Site {
         self.standby = self.bed.other_balancer(&self.owner);
         self.wait_for_status(&self.owner, "the owner to lead and have a standby", |s| {
             s.cluster.leader == Some(s.node.id)
+                && !s.has_warning("standalone_mode")
                 && !s.has_warning("node_not_ready")
                 && !s.has_warning("no_standby")
         });
@@ -101,7 +114,7 @@ impl Site {
 
     #[track_caller]
     pub fn wait_for_status(&self, node: &str, what: &str, is_done: impl Fn(&Status) -> bool) -> Status {
-        self.bed.cluster.wait_for_status(node, what, VOTE_CHANGE_TIMEOUT, is_done).unwrap()
+        self.bed.cluster.wait_for_status(node, what, STATUS_TIMEOUT, is_done).unwrap()
     }
 
     /// Waits until the status on `node` has the warning `code`, and returns its text.
