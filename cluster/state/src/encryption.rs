@@ -11,7 +11,7 @@
 //! 2 therefore mixes a keyed BLAKE2b hash of the message into the nonce, so that only equal messages
 //! share one. A node sends that version once every node can read it.
 //!
-//! Layout in bytes: version (1), kind (1), session (16), counter (8, big endian), hash (8, only in
+//! Layout in bytes: version (1), kind (1), session (16), counter (8, big endian), hash (4, only in
 //! version 2), ciphertext, tag (16).
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use blake2::Blake2bMac;
 use blake2::digest::Mac;
-use blake2::digest::consts::U8;
+use blake2::digest::consts::U4;
 use chacha20poly1305::XNonce;
 use chacha20poly1305::aead::{Aead, Payload};
 
@@ -40,7 +40,8 @@ const PLAIN_NONCE_VERSION: u8 = 1;
 const HASHED_NONCE_VERSION: u8 = 2;
 /// The replication format of the first release that reads messages of [`HASHED_NONCE_VERSION`].
 pub const FIRST_FORMAT_WITH_HASHED_NONCES: u8 = 10;
-const NONCE_HASH_LEN: usize = 8;
+/// After a revert, two different messages share a nonce with a probability of one in four billion.
+const NONCE_HASH_LEN: usize = 4;
 /// The number of retired secrets with which a locked-out node is recognised. Each costs a decryption.
 const MAX_RETIRED_SECRETS_TRIED: usize = 16;
 const SESSION_ID_LEN: usize = 16;
@@ -441,7 +442,7 @@ fn nonce_of(header: &[u8]) -> XNonce {
 }
 
 fn nonce_hash(secret: &Secret, parts: &[&[u8]]) -> [u8; NONCE_HASH_LEN] {
-    let mut hasher = Blake2bMac::<U8>::new_with_salt_and_personal(Some(&secret.0), &[], b"komainu nonce")
+    let mut hasher = Blake2bMac::<U4>::new_with_salt_and_personal(Some(&secret.0), &[], b"komainu nonce")
         .expect("the key and the label are shorter than BLAKE2b allows");
     parts.iter().for_each(|part| hasher.update(part));
     hasher.finalize().into_bytes().into()
