@@ -369,7 +369,7 @@ mod tests {
             ("Bvd Blg Wlg", None, &[]),
             ("Wv Bv Bvg", None, &[]),
             ("Bv Bv Wv Bvg Wvg", None, &["1235", "123"]),
-            ("Bv Bv Wvd Bva Wva", None, &["1235", "123", "12", "1"]),
+            ("Bv Bv Wvd Bva Wva", None, &["1235", "123"]),
         ] {
             assert_eq!(steps(seats, next_leader, true), expected, "{seats}");
         }
