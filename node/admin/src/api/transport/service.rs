@@ -617,7 +617,8 @@ impl Admin for AdminService {
             Err(reason) => return refuse(reason),
             Ok(peer) => node_name(&view, *peer),
         };
-        if !view.pair_status.are_peers_absent() {
+        // A locked-out node hears no peer, and the protocol knows the real obstacle.
+        if !view.pair_status.are_peers_absent() && !view.pair_status.is_locked_out {
             return refuse(&format!(
                 "the peer {peer} is reachable, or was a moment ago, and a quorum may still exist; try again \
                  if `komainu status` shows no leader for a few seconds"
