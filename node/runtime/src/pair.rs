@@ -288,12 +288,21 @@ pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &st
             None => Warning::PeerLostProbing { node: peer },
         });
     } else if status.is_quorum_lost {
-        let voters: Vec<&str> =
-            state.members.iter().filter(|m| m.voter).map(|m| m.node.name.as_str()).collect();
-        warnings.push(Warning::QuorumImpossible { voters: voters.join(", ") });
+        warnings.push(Warning::QuorumImpossible { voters: voter_names(view, state) });
         warnings.extend(claimed.map(|address| Warning::PeerLostVipClaimed { node: peer, address }));
     }
     warnings
+}
+
+/// Lists the voters of a cluster without a quorum. A node that was the first to stop has missed the moves of
+/// the votes. If a majority of the voters that it knows is running, the votes are therefore with the others.
+fn voter_names(view: &ClusterView, state: &State) -> String {
+    let is_running = |node: NodeId| view.members.iter().any(|m| m.node.id == node && m.alive);
+    let known = || state.members.iter().filter(|m| m.voter);
+    let absent = known().filter(|m| !is_running(m.node.id)).count();
+    let is_outdated = absent > 0 && absent * 2 < known().count();
+    let voters = known().filter(|m| !(is_outdated && is_running(m.node.id)));
+    voters.map(|m| m.node.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats the names of the other nodes. In standalone mode, this node would continue without them.
