@@ -78,7 +78,7 @@ pub(super) struct HeartbeatThread {
     pub(super) death_notice: Option<(Arc<DeathNoticeMemory>, MessageCipher)>,
 }
 
-/// What the thread remembers of the datagrams that it has received.
+/// The thread's state about received datagrams.
 #[derive(Default)]
 struct Reception {
     /// The guards for heartbeats and for Raft messages.

@@ -79,7 +79,7 @@ impl Lineage {
         self.changes.iter().rev().any(|known| *known == id)
     }
 
-    /// Returns the changes after the newest one that `other` has too, or `None` if there is no such change.
+    /// Returns the changes after the newest change in common with `other`, or `None` if there is none.
     pub(super) fn changes_since_fork_from(&self, other: &Lineage) -> Option<Vec<ChangeId>> {
         let known: BTreeSet<&ChangeId> = other.changes.iter().collect();
         let fork = self.changes.iter().rposition(|id| known.contains(id))?;

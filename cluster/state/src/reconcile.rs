@@ -1,9 +1,9 @@
-//! Spares administrators a conflict between two states of which one is clearly the one to keep.
+//! Resolves a conflict automatically if it is clear which of the two states to keep.
 //!
 //! A [merge](super::merge) keeps the leader's state active if both sides seem to have changes of their
-//! own. That is wrong for an outdated node that has only drained or enabled something, as an update
-//! script does after a reboot, and for one that is older than the whole lineage of the other side. The
-//! leader then merges a state that includes both lineages instead of the offered one. Every release
+//! own. That is wrong in two cases. An outdated node may only have drained or enabled something, as an
+//! update script does after a reboot. Its state may also be older than the other side's whole lineage. The
+//! leader then merges a state that includes both lineages instead of the offered state. Every release
 //! adopts such a state in the same way.
 
 use std::sync::Arc;
@@ -32,8 +32,8 @@ impl State {
         combined
     }
 
-    /// Returns `offered` if it is so far ahead that the lineages have nothing in common, and nobody has
-    /// changed this state since it continued alone. No lineage can prove that this state is merely old,
+    /// Returns `offered` if it is so far ahead that the lineages have nothing in common, and this state
+    /// has not changed in standalone mode. No lineage can prove that this state is merely old,
     /// so it is kept as a conflict that raises no warning.
     fn replace_if_outdated(&self, node: NodeId, offered: &SavedState, wall_ms: u64) -> Option<SavedState> {
         let is_far_ahead = offered.lineage.is_full()

@@ -1,8 +1,8 @@
 //! Decides which members vote. Every member does, except as a last resort.
 //!
-//! Any two of three voters are a quorum, so a reboot moves no vote. But the quorum would be lost with
-//! the second node, even if that one stops cleanly or the first one failed days ago. While the leader
-//! has a quorum, it prevents that by turning voters into learners.
+//! Any two of three voters are a quorum, so a reboot moves no vote. But the loss of a second node would
+//! end the quorum, even after a clean stop or days after the first failure. While the leader has a
+//! quorum, it prevents that by turning voters into learners.
 //!
 //! | situation | voters |
 //! |---|---|
@@ -180,7 +180,7 @@ pub(super) fn next_vote_change(
     let wanted = wanted_voters(seats, next_leader);
     let others = || seats.iter().skip(1).filter(|s| s.is_voter != wanted.contains(&s.id));
     // The order keeps a majority of the voters present after every step but the last. It relies least on
-    // a node that has just returned, and on one that was the first to stop and may exit at any moment.
+    // a node that has just returned, and on the node that stopped first, which may exit at any moment.
     let has_other_vote = |s: &Seat| seats.iter().any(|other| other.is_voter && other.shares_node_with(s));
     let mut promoted: Vec<&Seat> = others().filter(|s| !s.is_voter && !has_other_vote(s)).collect();
     promoted.sort_by_key(|s| (!s.is_present, s.is_departing, s.is_too_far, Reverse(s.unchanged_for)));

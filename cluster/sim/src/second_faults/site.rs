@@ -85,7 +85,7 @@ pub(super) fn witness_sites_and_timings() -> impl Iterator<Item = (Site, bool)> 
     [Site::Witness, Site::WitnessOrStandalone].into_iter().flat_map(|site| [(site, false), (site, true)])
 }
 
-/// Returns the default timing, or the slow one that the manual recommends for virtual machines.
+/// Returns the default timing, or the slow timing that the manual recommends for virtual machines.
 pub(super) fn timing(is_slow: bool) -> Timing {
     if is_slow { SLOW_TIMING } else { Timing::default() }
 }

@@ -38,7 +38,7 @@ pub(super) struct SharedCertificate<'s> {
     configured: Option<Arc<OwnCertificate>>,
     /// The directory of that certificate, in which `komainu setup` also stores the cluster's CA.
     ca_dir: Option<PathBuf>,
-    /// A CA whose file is newer than this has replaced the one that issued the certificate.
+    /// When the certificate was issued. A newer CA file means that the CA has been replaced.
     issued_at: Option<SystemTime>,
 }
 
