@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use komainu_lab::topology::addr;
 use komainu_lab::{Host, Lab};
-use komainu_packet::lane::af_packet::AfPacketConfig;
+use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{self, DataPathError, DataPathKind, SharedPacketDataPath};
 use komainu_packet::lease::Lease;
 use komainu_packet::plan::{

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, addr};
 use komainu_lab::{Lab, StandardTopology};
-use komainu_packet::lane::af_packet::{AfPacketConfig, AfPacketDataPath, Severity};
 use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfPreflightLoadPolicy};
+use komainu_packet::lane::user_space::{AfPacketConfig, AfPacketDataPath, Severity};
 use komainu_packet::lane::{Counters, DataPathError, DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID, LeaseRenewer};
@@ -152,7 +152,7 @@ fn interface_that_is_down_or_missing_at_startup_is_used_once_it_appears(kind: Da
     run_ip_command(&lab, "lb1", "link set eth0 down");
     run_ip_command(&lab, "lb1", "link set eth0 name ens5");
     let awaited = AfPacketConfig {
-        optional_interfaces: komainu_packet::lane::af_packet::OptionalInterfaces::All,
+        optional_interfaces: komainu_packet::lane::user_space::OptionalInterfaces::All,
         ..default_config()
     };
     // Bypass the test helper and start the data path directly, because the helper has already

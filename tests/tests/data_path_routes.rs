@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use etherparse::PacketBuilder;
 use komainu_lab::netns::Namespace;
-use komainu_packet::lane::af_packet::AfPacketConfig;
+use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{self, DataPathKind, SharedPacketDataPath};
 use komainu_packet::netlink::Prefix;
 use komainu_packet::plan::{Mode, Protocol};

@@ -13,7 +13,7 @@ use aya::maps::PerCpuArray;
 use aya::programs::tc::{SchedClassifier, TcAttachType, qdisc_add_clsact};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, addr};
 use komainu_lab::{Lab, StandardTopology};
-use komainu_packet::lane::af_packet::AfPacketConfig;
+use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, FlowFilter, SharedPacketDataPath};
 use komainu_packet::plan::{ForwardingPlan, Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID};

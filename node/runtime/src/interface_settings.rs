@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use komainu_packet::lane::af_packet::{disable_lro, is_lro_enabled};
+use komainu_packet::lane::user_space::{disable_lro, is_lro_enabled};
 use komainu_proto::diagnostics::Warning;
 use komainu_system::lock;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use komainu_packet::lane::af_packet::{AfPacketConfig, has_capability};
+use komainu_packet::lane::user_space::{AfPacketConfig, has_capability};
 use komainu_packet::netlink;
 use komainu_packet::time::BootTime;
 use nix::sys::resource::{Resource, getrlimit};

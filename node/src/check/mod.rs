@@ -34,8 +34,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use komainu_cluster::store;
-use komainu_packet::lane::af_packet::{AfPacketConfig, OptionalInterfaces, Severity};
 use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfPreflightLoadPolicy};
+use komainu_packet::lane::user_space::{AfPacketConfig, OptionalInterfaces, Severity};
 use komainu_packet::lane::{self, DataPathKind};
 use komainu_packet::plan::Protocol;
 use komainu_proto::diagnostics::Warning;

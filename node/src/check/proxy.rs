@@ -4,8 +4,8 @@
 use komainu_http::proxy::confinement;
 use komainu_http::proxy::process;
 use komainu_http::proxy::version::{ProblemAndRemedy, install_advice, installed_version};
-use komainu_packet::lane::af_packet::has_capability;
 use komainu_packet::lane::probe_proxy_reachability;
+use komainu_packet::lane::user_space::has_capability;
 use komainu_proto::domain::Document;
 use komainu_system::distribution::firewalld_is_running;
 

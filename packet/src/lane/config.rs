@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::af_packet::ring;
+use super::user_space::ring;
 use crate::announce::DEFAULT_REFRESH_INTERVAL;
 use crate::engine::{DEFAULT_MAX_FLOWS, DEFAULT_NEW_FLOWS_PER_SECOND};
 use crate::plan::Protocol;

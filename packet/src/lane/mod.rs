@@ -1,10 +1,10 @@
 //! The implementations of the data path, which the code calls "lanes".
 //!
-//! `af_packet` runs in user space and is the reference. `xdp` and `tc` ([`kernel`]) implement the
-//! same trait with the same behaviour: an eBPF program handles most frames and punts the rest to
-//! the same engine. Code outside this module must not depend on which data path is running.
+//! [`user_space`] has the engine thread, which alone forms the data path `af_packet` and is the
+//! reference. `xdp` and `tc` ([`kernel`]) implement the same trait with the same behaviour: an eBPF
+//! program handles most frames and punts the rest to that thread. Code outside this module must not
+//! depend on which data path is running.
 
-pub mod af_packet;
 mod api;
 mod config;
 mod fence;
@@ -15,6 +15,7 @@ pub mod kernel;
 mod start;
 mod tun;
 mod unrouted_packets;
+pub mod user_space;
 mod virtio_net;
 
 pub use self::api::{

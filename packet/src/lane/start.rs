@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::af_packet::lane::AfPacketDataPath;
 use super::api::{DataPathError, DataPathKind, SharedPacketDataPath};
 use super::config::AfPacketConfig;
 use super::fence::{LeaseMap, check_fence_loads};
@@ -11,6 +10,7 @@ use super::kernel;
 use super::kernel::lane::EbpfDataPath;
 use super::kernel::program::check::{DataPathChoice, EbpfPreflightLoadPolicy};
 use super::kernel::program::hook::Hook;
+use super::user_space::lane::AfPacketDataPath;
 
 /// Checks whether this machine can run a data path. Returns the findings, most severe first.
 pub fn run_preflight_checks(

@@ -4,7 +4,7 @@
 
 use std::process::ExitCode;
 
-use komainu_packet::lane::af_packet::AfPacketConfig;
+use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{self, DataPathKind};
 use komainu_tests::data_path::{GROUP_ID, LeaseRenewer, dsr_plan};
 

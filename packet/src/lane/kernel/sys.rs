@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::abi::Plain;
-use crate::lane::af_packet::sys::exclude_from_fork;
+use crate::lane::user_space::sys::exclude_from_fork;
 
 // Commands of bpf(2), from <linux/bpf.h>.
 const MAP_CREATE: u32 = 0;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use komainu_lab::topology::{HostSpec, INSIDE_SEGMENT, LinkSpec, RouteSpec, SERVICE_SEGMENT};
 use komainu_lab::{Lab, Process, Topology};
-use komainu_packet::lane::af_packet::AfPacketConfig;
+use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{ForwardingPlan, Mode, Protocol};
 use komainu_tests::data_path::{self, LeaseRenewer};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use komainu_lab::{Host, Lab, Process};
-use komainu_packet::lane::af_packet::AfPacketConfig;
+use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{ClientRule, ForwardingPlan, Mode, Persistence, Protocol};
 use komainu_tests::data_path;

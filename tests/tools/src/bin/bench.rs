@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::find_binary_under_test;
 use komainu_lab::{Host, Lab, StandardTopology};
 use komainu_packet::lane::DataPathKind;
-use komainu_packet::lane::af_packet::{AfPacketConfig, DEFAULT_RING_SLOTS};
+use komainu_packet::lane::user_space::{AfPacketConfig, DEFAULT_RING_SLOTS};
 use komainu_tests::data_path::{self, LeaseRenewer};
 use komainu_tools::bench::measure::Metric;
 use komainu_tools::bench::paths::{BenchNetwork, large_forwarding_plan};

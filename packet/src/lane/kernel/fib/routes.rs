@@ -11,9 +11,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use crate::lane::af_packet::next_hops::NextHopResolver;
 use crate::lane::kernel::abi::{EMPTY_ROUTE_TABLE, Hop, MAIN_ROUTE_TABLE};
 use crate::lane::kernel::maps::BpfMaps;
+use crate::lane::user_space::next_hops::NextHopResolver;
 use crate::netlink::{NetworkSnapshot, Prefix, RouteTarget, is_proxy_address};
 use crate::port::Port;
 use crate::reply_routes::{ReplyRoutes, RoutingPolicy};

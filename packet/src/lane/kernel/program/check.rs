@@ -11,13 +11,13 @@ use super::link::{AttachPoint, BpfLink};
 use super::loader::{LoadedEbpfProgram, read_cpu_list};
 use super::pins;
 use super::sizes::MapCapacities;
-use crate::lane::af_packet::check::has_capability;
-use crate::lane::af_packet::lane::AfPacketDataPath;
-use crate::lane::af_packet::sys::driver_name;
 use crate::lane::api::DataPathKind;
 use crate::lane::config::AfPacketConfig;
 use crate::lane::fence::{check_fence_loads, remove_abandoned_vips};
 use crate::lane::finding::{PreflightFinding, Severity};
+use crate::lane::user_space::check::has_capability;
+use crate::lane::user_space::lane::AfPacketDataPath;
+use crate::lane::user_space::sys::driver_name;
 use crate::netlink::{self, AttachedXdpMode, Link as NetLink, XdpFeatures};
 
 /// Capability numbers from capabilities(7).

@@ -1,5 +1,5 @@
-//! The user-space data path, with packet sockets and one thread. It is the reference for the other
-//! data paths, and also their slow path.
+//! The engine thread and its packet sockets. They are the whole data path `af_packet`, and the slow
+//! path of `xdp` and `tc`.
 //!
 //! | Module | Purpose |
 //! |---|---|
