@@ -99,7 +99,7 @@ fn parse_constant(line: &str) -> Option<(&str, &str)> {
     value.chars().all(is_plain).then_some((name, value))
 }
 
-/// Parses a line such as `FlowCell as flow: 64 {`. Returns the Rust name, the C name and the size.
+/// Parses a line such as `FlowTableRecord as flow: 64 {`. Returns the Rust name, the C name and the size.
 fn parse_struct_header(line: &str) -> Option<(&str, &str, &str)> {
     let (names, size) = line.strip_suffix(" {")?.split_once(": ")?;
     let (rust, name) = names.split_once(" as ")?;

@@ -8,8 +8,8 @@
  *   the side that first inserts the reply tuple into the index. Higher ports are used only by the
  *   engine. The candidate ports are those of `src/engine/snat.rs`, so that other nodes derive the
  *   same ports.
- * - User space grants each CPU a quota of flows and the cells to store them in, so no two CPUs
- *   allocate the same cell. In a SYN flood the grant runs out, and further SYNs are punted without
+ * - User space grants each CPU a quota of flows and the records to store them in, so no two CPUs
+ *   allocate the same record. In a SYN flood the grant runs out, and further SYNs are punted without
  *   a lookup, which would evict other flows from the CPU caches.
  * - Space for the event is checked before a change is committed. If the ring is full, the flow stays
  *   unchanged and the packet is punted, so the engine never misses a change.
@@ -70,15 +70,15 @@ INLINE void fill_flow_event(struct flow_event *n, const struct flow *f, u32 word
  * single function would exceed the 512 bytes of stack that all nested calls share. */
 
 /* Returns whether this CPU's quota (its grant) allows another flow, and includes a free flow table
- * cell for it. */
+ * record for it. */
 INLINE int has_grant(const struct grant *g, const struct cpu *me)
 {
     return g && me->taken < READ_ONCE(g->given) && me->made < READ_ONCE(g->most);
 }
 
-/* Step 1 of creating a flow: writes it into the next flow table cell that user space has granted to
- * this CPU. The cell is not in the index yet, so no other CPU can see it. The SNAT port field
- * temporarily holds the index of the first candidate port. Returns the cell number + 1, or 0 if the
+/* Step 1 of creating a flow: writes it into the next flow table record that user space has granted to
+ * this CPU. The record is not in the index yet, so no other CPU can see it. The SNAT port field
+ * temporarily holds the index of the first candidate port. Returns the record number + 1, or 0 if the
  * flow cannot be created. */
 __attribute__((noinline)) u64 begin_flow(const struct packet *p, const struct vip_entry *r, u32 backend, u64 now)
 {
@@ -89,7 +89,7 @@ __attribute__((noinline)) u64 begin_flow(const struct packet *p, const struct vi
     struct backend *b = backend_at(c, backend);
     if (!p || !r || !c || !me || !b || !g || !has_grant(g, me))
         return 0;
-    u32 number = READ_ONCE(g->cells[me->taken % MAX_RESERVED_CELLS_PER_CPU]), at = 0;
+    u32 number = READ_ONCE(g->records[me->taken % MAX_RESERVED_RECORDS_PER_CPU]), at = 0;
     struct flow *f = flow_at(number);
     const u32 *snat = first_snat_candidate(!is_mapped(p->src), p, r, b, &at);
     if (!f || !snat)
@@ -140,7 +140,7 @@ __attribute__((noinline)) int bind_flow(u32 number)
 }
 
 /* Step 3 of creating a flow: inserts the client tuple into the flow index and reports the flow to
- * the engine. If that fails, it removes the reply tuple again, abandons the cell and returns 0. */
+ * the engine. If that fails, it removes the reply tuple again, abandons the record and returns 0. */
 __attribute__((noinline)) int commit_flow(u32 number)
 {
     u32 zero = 0;
@@ -170,13 +170,13 @@ __attribute__((noinline)) int commit_flow(u32 number)
      * index. */
     if (!remove_index_slot(index, INDEX_FOR_INSERT(index), slot) && index & INDEX_GROWING)
         remove_index_slot(index, !INDEX_FOR_INSERT(index), slot);
-    /* Other CPUs may have found this flow table cell through its reply tuple, so it must not be
+    /* Other CPUs may have found this flow table record through its reply tuple, so it must not be
      * reused yet. Mark it as abandoned; user space frees it after an RCU grace period
      * (grants.rs). */
-    WRITE_ONCE(*(u64 *)&f->backend, ABANDONED_CELL);
-    WRITE_ONCE(me->abandoned_cells, me->abandoned_cells + 1);
+    WRITE_ONCE(*(u64 *)&f->backend, ABANDONED_RECORD);
+    WRITE_ONCE(me->abandoned_records, me->abandoned_records + 1);
     /* The atomic add acts as a barrier: when user space sees the new `taken`, it also sees the new
-     * `abandoned_cells`. Its result must be used, because only the fetching form of the
+     * `abandoned_records`. Its result must be used, because only the fetching form of the
      * instruction is ordered on arm64. */
     u64 taken = __sync_fetch_and_add(&me->taken, 1);
     OPAQUE(taken);
@@ -187,8 +187,8 @@ __attribute__((noinline)) int commit_flow(u32 number)
  * passed to the user-space engine. */
 INLINE struct flow *create_flow(const struct packet *p, const struct vip_entry *r, u32 backend, u64 now)
 {
-    u64 cell = begin_flow(p, r, backend, now);
-    return cell && bind_flow(slot_cell(cell)) && commit_flow(slot_cell(cell)) ? flow_at(slot_cell(cell)) : 0;
+    u64 record = begin_flow(p, r, backend, now);
+    return record && bind_flow(slot_record(record)) && commit_flow(slot_record(record)) ? flow_at(slot_record(record)) : 0;
 }
 
 /* Returns whether the flow already has the SNAT address and port that a new flow would get now,
@@ -240,7 +240,7 @@ __attribute__((noinline)) int reset_closing_flow(struct flow *f, const struct vi
         silent = 0;
     if (silent >= r->reopen || !syn_reopens_flow(WORD_PROGRESS(before)))
         return 0;
-    /* A reopened flow needs no new flow table cell, but it counts against the limit of half-open
+    /* A reopened flow needs no new flow table record, but it counts against the limit of half-open
      * flows. */
     struct flow_event *n = next_new_flow_event(this_cpu_grant(), me);
     if (!n)

@@ -65,13 +65,13 @@ struct {
 
 struct block {
     UINT(type, BPF_MAP_TYPE_ARRAY);
-    UINT(max_entries, BLOCK_CELLS);
+    UINT(max_entries, BLOCK_RECORDS);
     UINT(map_flags, BPF_F_MMAPABLE);
     UINT(key_size, sizeof(u32));
     UINT(value_size, sizeof(struct flow));
 };
 
-/* The flow entries, indexed by cell number, and the flow cache (shortcut.h). User space adds blocks
+/* The flow records, indexed by their number, and the flow cache (shortcut.h). User space adds blocks
  * as the number of flows grows. */
 struct {
     UINT(type, BPF_MAP_TYPE_ARRAY_OF_MAPS);
@@ -194,7 +194,7 @@ struct cpu_flow_block {
     UINT(value_size, sizeof(struct cpu_flow_state));
 };
 
-/* Each CPU's quota of new flows with the flow table cells for them (its grant), and the ring that
+/* Each CPU's quota of new flows with the flow records for them (its grant), and the ring that
  * carries its flow events to user space (events.h). */
 struct {
     UINT(type, BPF_MAP_TYPE_ARRAY_OF_MAPS);

@@ -1,9 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0 OR MIT OR Apache-2.0 */
 /*
  * The flow table. `src/lane/kernel/flow_table/table.rs` explains why it is not a BPF hash map, and
- * who owns a cell at which time.
+ * who owns a record at which time.
  *
- * Each flow is stored in a cell of the map `pool`. The map `names` indexes the flows by their
+ * Each flow is stored in a record of the map `pool`. The map `names` indexes the flows by their
  * client tuple and, for full NAT, also by their reply tuple. The index consists of lines with
  * several slots each. A tuple is inserted into the first free slot of the line that its hash
  * selects (its home line) or of the following lines.
@@ -41,7 +41,7 @@ struct tuple {
 #define SLOT_OF(hash, number) ((u64)(hash) << 32 | ((number) + 1))
 #define SLOT_HASH(slot) ((u32)((slot) >> 32))
 
-INLINE u32 slot_cell(u64 slot)
+INLINE u32 slot_record(u64 slot)
 {
     return (u32)slot - 1;
 }
@@ -157,9 +157,9 @@ INLINE struct line *line_at(struct index_ref in, u32 hash, u32 probe)
 
 /* The following functions search a tuple's whole probe sequence. They are global functions, so the
  * verifier checks each of them once instead of once for every path that calls it. Global functions
- * cannot take or return map pointers, so they use cell numbers and the index word. */
+ * cannot take or return map pointers, so they use record numbers and the index word. */
 
-/* Returns the cell number + 1 of the flow with this tuple, ignoring cell `but`. Returns 0 if there
+/* Returns the record number + 1 of the flow with this tuple, ignoring record `but`. Returns 0 if there
  * is no such flow. */
 __attribute__((noinline)) u64 find_in_index(u64 word, u32 larger, const struct tuple *n, u32 but)
 {
@@ -177,9 +177,9 @@ __attribute__((noinline)) u64 find_in_index(u64 word, u32 larger, const struct t
         for (u32 j = 0; j < INDEX_SLOTS_PER_LINE; j++) {
             OPAQUE(j);
             u64 slot = READ_ONCE(line->slots[j]);
-            if (!(u32)slot || SLOT_HASH(slot) != n->hash || slot_cell(slot) == but)
+            if (!(u32)slot || SLOT_HASH(slot) != n->hash || slot_record(slot) == but)
                 continue;
-            struct flow *f = flow_at(slot_cell(slot));
+            struct flow *f = flow_at(slot_record(slot));
             if (f && has_tuple(f, n))
                 return (u32)slot;
         }
@@ -247,7 +247,7 @@ enum insert_result {
     INSERT_FULL,
 };
 
-/* Adds a tuple to the flow index for the flow that is stored in cell `number`, unless another flow
+/* Adds a tuple to the flow index for the flow that is stored in record `number`, unless another flow
  * has that tuple. The second search detects a concurrent insertion (see the top of this file). */
 __attribute__((noinline)) int insert_tuple(u64 word, const struct tuple *n, u32 number)
 {
@@ -311,7 +311,7 @@ static __attribute__((noinline)) struct flow *find_flow_slow_path(u64 word, cons
     else
         set_client_tuple(&n, p->dst, service, p->dst_port, hash);
     u64 found = find_in_all_indexes(word, &n, NOBODY);
-    return found ? flow_at(slot_cell(found)) : 0;
+    return found ? flow_at(slot_record(found)) : 0;
 }
 
 /* Returns the hash of a packet's reply tuple. For IPv4 it skips the address words that are
@@ -335,7 +335,7 @@ INLINE struct flow *find_packet_flow(struct shared *c, const struct packet *p, u
         return 0;
     u64 slot = find_slot_with_hash(line, hash);
     if (likely((u32)slot)) {
-        struct flow *f = flow_at(slot_cell(slot));
+        struct flow *f = flow_at(slot_record(slot));
         if (f && likely(carried == CARRIES_REPLY ? is_reply_tuple(f, p->src, p->dst, reply_ports(p), p->protocol)
                                                  : is_client_tuple(f, client, service, port)))
             return f;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use komainu_packet::flow::{BackendKey, Direction, SegmentKind, advance_bidirectional_flow_state};
 use komainu_packet::hash;
-use komainu_packet::lane::kernel::abi::{self, FlowCell, FlowKey, Plain};
+use komainu_packet::lane::kernel::abi::{self, FlowKey, FlowTableRecord, Plain};
 use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 
@@ -60,7 +60,7 @@ fn flow_table_grows_up_to_its_limit() {
         reserved: 0,
     };
     let put = |n: u32| {
-        let cell = FlowCell {
+        let cell = FlowTableRecord {
             last_seen: n.into(),
             backend: n,
             flags: abi::FLOW_BOUND,
@@ -69,7 +69,7 @@ fn flow_table_grows_up_to_its_limit() {
             client: key(n).client,
             service: 1,
             client_port: [1, 2],
-            ..FlowCell::zeroed()
+            ..FlowTableRecord::zeroed()
         };
         maps.put_flow(&cell, Some(&name(n)))
     };

@@ -9,7 +9,7 @@
 //! | both | `pool`, `names`, `cpu_flows`, and `syns` in `shared` |
 //!
 //! User space may write any flow, and only user space removes flows. The eBPF program creates
-//! offloaded flows in the cells that it was granted, and updates their state.
+//! offloaded flows in the records that it was granted, and updates their state.
 //!
 //! Conventions:
 //! - User space accesses shared memory in aligned 8-byte words, so a concurrent reader never sees
@@ -149,7 +149,7 @@ pub const MAX_FLOW_INDEX_PROBES: u32 = 8;
 /// User space preallocates flow table records for each CPU, so that the eBPF program can create
 /// flows. This is the maximum number of such records per CPU, and it equals the limit on half-open
 /// flows.
-pub const MAX_RESERVED_CELLS_PER_CPU: usize = 8192;
+pub const MAX_RESERVED_RECORDS_PER_CPU: usize = 8192;
 /// The number of flow events in the ring that each CPU starts with.
 pub const SMALL_EVENT_RING_LEN: usize = 1 << 11;
 /// The number of flow events in the ring that a busy CPU gets. It holds the events of all flows that
@@ -405,7 +405,7 @@ plain! {
     /// The record of one tracked flow in the eBPF flow table. Once the flow is inserted, only
     /// `last_seen`, `marks`, and the word with `flags`, `progress` and `snat_port` may change. A
     /// removed flow's record is reused only after an RCU grace period.
-    FlowCell as flow: 64 {
+    FlowTableRecord as flow: 64 {
         /// The time of the flow's last packet. If the lowest bit is set, the flow is in the flow
         /// cache, and the value is instead the time at which its cache entry expires.
         last_seen: u64,
@@ -538,7 +538,7 @@ plain! {
         taken: u64,
         /// The number of preallocated flow records that this CPU has claimed but not used, because
         /// inserting the flow failed.
-        abandoned_cells: u64,
+        abandoned_records: u64,
         reserved: [u64; 21],
     }
     /// One CPU's quota for new flows in the eBPF program. It also lists the flow records that user
@@ -547,10 +547,10 @@ plain! {
         most: u64,
         /// The total number of flow records that user space has reserved for this CPU. They are
         /// listed in a ring buffer, the n-th one at position n modulo
-        /// [`MAX_RESERVED_CELLS_PER_CPU`].
+        /// [`MAX_RESERVED_RECORDS_PER_CPU`].
         given: u64,
         reserved: [u64; 6],
-        cells: [u32; MAX_RESERVED_CELLS_PER_CPU],
+        records: [u32; MAX_RESERVED_RECORDS_PER_CPU],
     }
     /// An entry of an [`EventRing`]: the eBPF program has created a flow or changed its state.
     FlowEvent as flow_event: 64 {
@@ -558,7 +558,7 @@ plain! {
         /// An uncached clock reading, by which user space orders the events of different CPUs.
         now: u64,
         backend: u32,
-        /// This field and the next four have the same meaning as in [`FlowCell`].
+        /// This field and the next four have the same meaning as in [`FlowTableRecord`].
         flags: u8,
         progress: u8,
         snat_port: [u8; 2],
@@ -765,18 +765,18 @@ pub const SERVICE_HAS_TRACKED_FLOWS: u32 = 2;
 /// A lookup miss therefore means that the flow is untracked.
 pub const SERVICE_ALL_FLOWS_MIRRORED: u32 = 4;
 
-/// Flag in [`FlowCell::flags`]: the flow is in a steady state. A packet without SYN, FIN or RST in
+/// Flag in [`FlowTableRecord::flags`]: the flow is in a steady state. A packet without SYN, FIN or RST in
 /// either direction changes only `last_seen`.
 pub const FLOW_STEADY: u8 = 0x01;
 /// The flow has a SNAT address and port.
 pub const FLOW_BOUND: u8 = 0x02;
 /// The eBPF program tracks the flow's state (`make.h`).
 pub const FLOW_OFFLOADED: u8 = 0x04;
-/// Position of the version in [`FlowCell::flags`]. The version is incremented by every state
+/// Position of the version in [`FlowTableRecord::flags`]. The version is incremented by every state
 /// change.
 pub const FLOW_VERSION_SHIFT: u32 = 3;
 
-/// Flag in [`FlowCell::marks`]: the eBPF program has finished creating the flow.
+/// Flag in [`FlowTableRecord::marks`]: the eBPF program has finished creating the flow.
 pub const FLOW_MARK_INSERTED: u8 = 0x01;
 /// The client's SYN carried data.
 pub const FLOW_MARK_DATA_IN_SYN: u8 = 0x02;
@@ -793,7 +793,7 @@ pub const NOBODY: u32 = 0xffffffff;
 /// The eBPF program writes this marker into a preallocated flow record when inserting the flow
 /// fails. The marker overwrites the record's backend and state fields: the backend becomes
 /// [`NOBODY`], the flags are cleared, and the SNAT port field gets a 1.
-pub const ABANDONED_CELL: u64 = 0x10000ffffffff;
+pub const ABANDONED_RECORD: u64 = 0x10000ffffffff;
 
 /// Flag in [`Config::index`]: the flow hash table is being resized, so lookups must search both the
 /// old and the new table.
@@ -944,7 +944,7 @@ impl Hop {
     }
 }
 
-impl FlowCell {
+impl FlowTableRecord {
     /// Returns the key that identifies the flow in the client's packets.
     pub fn key(&self) -> FlowKey {
         FlowKey { client: self.client, service: self.service, client_port: self.client_port, reserved: 0 }

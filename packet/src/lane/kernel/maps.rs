@@ -11,8 +11,8 @@ use aya::Ebpf;
 use aya::maps::Map;
 
 use super::abi::{
-    self, BackendCell, Clock, Config, FilterLine, FlowCell, FlowKey, Hop, LeaseCell, NeighbourKey, Plain,
-    PortCell, RouteKey, RouteSummary, Seen, ServiceCell, SlotLine, Tally, Traffic, VipCell,
+    self, BackendCell, Clock, Config, FilterLine, FlowKey, FlowTableRecord, Hop, LeaseCell, NeighbourKey,
+    Plain, PortCell, RouteKey, RouteSummary, Seen, ServiceCell, SlotLine, Tally, Traffic, VipCell,
 };
 use super::cpu_memory::CpuMemory;
 use super::error::EbpfError;
@@ -268,8 +268,8 @@ impl BpfMaps {
 
     /// Allows a CPU to create `more` additional flows, provided that enough flow records are free.
     /// `acknowledged` is the number of flows that the CPU has already reported to the engine.
-    pub(super) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
-        self.flows.reserve_flow_entries_for_cpu(cpu, acknowledged, more);
+    pub(super) fn reserve_flow_records_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
+        self.flows.reserve_flow_records_for_cpu(cpu, acknowledged, more);
     }
 
     /// Returns the number of possible CPUs.
@@ -489,19 +489,19 @@ impl BpfMaps {
     ///
     /// # Errors
     /// `E2BIG` or `ENOMEM` if the table is full.
-    pub fn put_flow(&self, flow: &FlowCell, reply_tuple: Option<&BackendKey>) -> io::Result<()> {
+    pub fn put_flow(&self, flow: &FlowTableRecord, reply_tuple: Option<&BackendKey>) -> io::Result<()> {
         self.flows.put_flow(flow, reply_tuple)
     }
 
     /// Returns the flow with this client tuple, including the `last_seen` that the eBPF program has
     /// written.
-    pub fn flow(&self, key: &FlowKey) -> Option<FlowCell> {
+    pub fn flow(&self, key: &FlowKey) -> Option<FlowTableRecord> {
         self.flows.get(key)
     }
 
     /// Returns the flow that has this reply tuple, or the placeholder record that reserves the
     /// tuple.
-    pub fn flow_by_reply_tuple(&self, name: &BackendKey) -> Option<FlowCell> {
+    pub fn flow_by_reply_tuple(&self, name: &BackendKey) -> Option<FlowTableRecord> {
         self.flows.get_by_reply_tuple(name)
     }
 
@@ -817,7 +817,7 @@ impl BpfMaps {
             add(&mut sum.punts, &t.punts);
             sum.made += t.made;
             sum.taken += t.taken;
-            sum.abandoned_cells += t.abandoned_cells;
+            sum.abandoned_records += t.abandoned_records;
         }
         sum
     }

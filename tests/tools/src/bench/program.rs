@@ -17,7 +17,9 @@ use anyhow::{Context, Result, ensure};
 use komainu_packet::engine::{Engine, EngineConfig, FIRST_UPPER_SNAT_PORT, Port, PortConfig, SNAT_PORT_MIN};
 use komainu_packet::flow::BackendKey;
 use komainu_packet::hash;
-use komainu_packet::lane::kernel::abi::{self, Bench, FlowCell, Hop, LeaseCell, MAIN_ROUTE_TABLE, Plain};
+use komainu_packet::lane::kernel::abi::{
+    self, Bench, FlowTableRecord, Hop, LeaseCell, MAIN_ROUTE_TABLE, Plain,
+};
 use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
 use komainu_packet::lane::kernel::flow_table::FlowTableGrowthStatus;
 use komainu_packet::lane::kernel::maps::FlowLookupMode;
@@ -207,7 +209,7 @@ impl EbpfProgramUnderBenchmark {
             let from = hash::hash_for_snat(HASH_SEED, client, port, service.id, id);
             let snat_port = SNAT_PORT_MIN
                 + hash::scale_to_range(from, u32::from(FIRST_UPPER_SNAT_PORT - SNAT_PORT_MIN)) as u16;
-            let cell = FlowCell {
+            let cell = FlowTableRecord {
                 last_seen: begun.0,
                 backend: self.engine.backend_state_index(0, backend),
                 flags: abi::FLOW_STEADY | if all { abi::FLOW_BOUND } else { 0 },
@@ -217,7 +219,7 @@ impl EbpfProgramUnderBenchmark {
                 client: abi::wide(client),
                 service: number,
                 client_port: port.to_be_bytes(),
-                ..FlowCell::zeroed()
+                ..FlowTableRecord::zeroed()
             };
             maps.put_flow(&cell, None).context("failed to insert a flow into the eBPF flow table")?;
         }
@@ -248,7 +250,7 @@ impl EbpfProgramUnderBenchmark {
         for flow in 0..flows {
             let (client, port) = client_endpoint(self.is_ipv6, flow);
             let snat_port = SNAT_PORT_MIN + flow as u16;
-            let cell = FlowCell {
+            let cell = FlowTableRecord {
                 last_seen: BootTime::now().0,
                 backend: self.engine.backend_state_index(0, 0),
                 flags: abi::FLOW_STEADY | abi::FLOW_BOUND,
@@ -258,7 +260,7 @@ impl EbpfProgramUnderBenchmark {
                 client: abi::wide(client),
                 service: self.engine.service_state_index(0),
                 client_port: port.to_be_bytes(),
-                ..FlowCell::zeroed()
+                ..FlowTableRecord::zeroed()
             };
             let name = BackendKey {
                 protocol: 6,

@@ -7,24 +7,28 @@ use std::io;
 use super::growth_stage::FlowTableGrowthStage;
 use super::table::{FlowTable, FlowTableState};
 use crate::flow::BackendKey;
-use crate::lane::kernel::abi::{FlowCell, FlowKey, Line, NOBODY, Plain};
+use crate::lane::kernel::abi::{FlowKey, FlowTableRecord, Line, NOBODY, Plain};
 
 impl FlowTable {
     /// Inserts a flow, together with its reply tuple if it has one. Other flows with the same tuples
     /// are replaced. Fails with `E2BIG` if the table is full.
-    pub(crate) fn put_flow(&self, flow: &FlowCell, reply_tuple: Option<&BackendKey>) -> io::Result<()> {
+    pub(crate) fn put_flow(
+        &self,
+        flow: &FlowTableRecord,
+        reply_tuple: Option<&BackendKey>,
+    ) -> io::Result<()> {
         let number = self.allocate(reply_tuple)?;
         self.publish(number, flow, reply_tuple, |_| false).inspect_err(|_| self.lock_state().remove(number))
     }
 
-    pub(crate) fn get(&self, key: &FlowKey) -> Option<FlowCell> {
+    pub(crate) fn get(&self, key: &FlowKey) -> Option<FlowTableRecord> {
         let inner = self.lock_state();
         inner.read_flow_record(inner.find_by_client_tuple(key, |_| true)?)
     }
 
     /// Returns the flow that has this reply tuple, or the placeholder record that reserves the
     /// tuple.
-    pub(crate) fn get_by_reply_tuple(&self, tuple: &BackendKey) -> Option<FlowCell> {
+    pub(crate) fn get_by_reply_tuple(&self, tuple: &BackendKey) -> Option<FlowTableRecord> {
         let inner = self.lock_state();
         // A CPU may have inserted the tuple too, and be about to withdraw it.
         inner.read_flow_record(
@@ -58,12 +62,13 @@ impl FlowTable {
         while !matches!(inner.growth_stage, FlowTableGrowthStage::Idle) {
             self.run_growth_step(&mut inner, true)?;
         }
-        let cells: HashSet<u32> = inner.used_index_slots().into_iter().map(|slot| slot as u32 - 1).collect();
+        let records: HashSet<u32> =
+            inner.used_index_slots().into_iter().map(|slot| slot as u32 - 1).collect();
         for line in 0..inner.index.buckets.len() {
             inner.index.buckets.write(line, &Line::zeroed());
         }
         inner.clear_flow_cache();
-        inner.free_flow_record_indexes.extend(cells);
+        inner.free_flow_record_indexes.extend(records);
         let FlowTableState { free_flow_record_indexes: free, deferred_free_list: deferred, .. } = &mut *inner;
         free.extend(deferred.take_all());
         Ok(())

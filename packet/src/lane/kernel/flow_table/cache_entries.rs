@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::table::{FlowTable, FlowTableState, address_to_le_words};
 use crate::lane::kernel::abi::{
-    self, CACHE_ENTRY_KEY_SHIFT, CACHE_LINES_PER_BLOCK, FLOW_HASH_KEY_COUNT, FlowCell, NOBODY, Plain,
+    self, CACHE_ENTRY_KEY_SHIFT, CACHE_LINES_PER_BLOCK, FLOW_HASH_KEY_COUNT, FlowTableRecord, NOBODY, Plain,
     ShortcutLine,
 };
 use crate::time::BootTime;
@@ -55,7 +55,7 @@ impl FlowTableState {
 
     /// Removes the cache entry of a flow that was changed or removed. If the same client address
     /// and port have entries for other services, those entries may be removed too.
-    pub(crate) fn remove_flow_cache_entry(&self, flow: &FlowCell) {
+    pub(crate) fn remove_flow_cache_entry(&self, flow: &FlowTableRecord) {
         if flow.service == NOBODY {
             return;
         }
@@ -70,7 +70,7 @@ impl FlowTableState {
     }
 
     /// Returns the words of the cache line that may hold a flow's entry, and the key bits of that entry.
-    pub(super) fn flow_cache_line_and_key(&self, flow: &FlowCell) -> (&[AtomicU64], u64) {
+    pub(super) fn flow_cache_line_and_key(&self, flow: &FlowTableRecord) -> (&[AtomicU64], u64) {
         let (hash, key) = flow_cache_key(&self.hash_secrets, flow);
         let line = crate::hash::scale_to_range(hash, self.flow_cache_size.cache_line_count);
         let block = self.flow_pool_blocks.get((line / CACHE_LINES_PER_BLOCK) as usize);
@@ -90,7 +90,7 @@ impl FlowTableState {
 
 /// Returns the hash that selects a flow's cache line, and the key bits of its entry. Mirrors
 /// `shortcut_key()` in the eBPF program, without the service tag.
-fn flow_cache_key(secrets: &[u64; FLOW_HASH_KEY_COUNT], flow: &FlowCell) -> (u32, u64) {
+fn flow_cache_key(secrets: &[u64; FLOW_HASH_KEY_COUNT], flow: &FlowTableRecord) -> (u32, u64) {
     let client = address_to_le_words(flow.client);
     let port = u32::from(u16::from_le_bytes(flow.client_port));
     let sum = |secrets: &[u64]| {

@@ -2,8 +2,8 @@
 //! program may still be reading it.
 //!
 //! A grace period takes about ten milliseconds, so a background thread waits once for a whole batch
-//! of cells. A fixed delay is not a good alternative. It would have to exceed the half second for
-//! which a virtual CPU can be preempted, and in a flood on a fast machine most cells would then be
+//! of records. A fixed delay is not a good alternative. It would have to exceed the half second for
+//! which a virtual CPU can be preempted, and in a flood on a fast machine most records would then be
 //! waiting, which makes the table grow.
 
 use std::io;
@@ -34,9 +34,9 @@ impl DeferredFreeList {
     /// Creates an empty queue of flow records that are waiting to be freed. `first_block` must be
     /// the inner map at key 0 of `outer.pool_blocks`.
     pub(crate) fn new(outer: Arc<FlowTableOuterBpfMaps>, first_block: OwnedFd) -> DeferredFreeList {
-        let (cells, in_grace_period) = (Vec::new(), Vec::new());
+        let (records, in_grace_period) = (Vec::new(), Vec::new());
         DeferredFreeList {
-            records_awaiting_rcu_grace_period: cells,
+            records_awaiting_rcu_grace_period: records,
             records_in_rcu_grace_period: in_grace_period,
             grace_period_thread: None,
             bpf_maps_of_maps: outer,
@@ -48,8 +48,8 @@ impl DeferredFreeList {
         self.records_awaiting_rcu_grace_period.len() + self.records_in_rcu_grace_period.len()
     }
 
-    pub(crate) fn add(&mut self, cell: u32) {
-        self.records_awaiting_rcu_grace_period.push(cell);
+    pub(crate) fn add(&mut self, record: u32) {
+        self.records_awaiting_rcu_grace_period.push(record);
     }
 
     /// Moves the flow records whose RCU grace period has ended to `free`. Starts the next grace
@@ -59,7 +59,7 @@ impl DeferredFreeList {
             let freed = match join_background_thread(thread) {
                 Ok(()) => &mut *free,
                 Err(error) => {
-                    tracing::debug!(%error, "failed to wait for an RCU grace period: removed flow entries will be freed later");
+                    tracing::debug!(%error, "failed to wait for an RCU grace period: removed flow records will be freed later");
                     &mut self.records_awaiting_rcu_grace_period
                 }
             };
@@ -96,8 +96,8 @@ impl DeferredFreeList {
     }
 
     #[cfg(test)]
-    pub(crate) fn contains(&self, cell: u32) -> bool {
-        self.records_awaiting_rcu_grace_period.contains(&cell)
-            || self.records_in_rcu_grace_period.contains(&cell)
+    pub(crate) fn contains(&self, record: u32) -> bool {
+        self.records_awaiting_rcu_grace_period.contains(&record)
+            || self.records_in_rcu_grace_period.contains(&record)
     }
 }

@@ -155,7 +155,7 @@ impl FlowEventConsumer {
         };
         let recent_flows: Vec<u64> = self.rings.cpus().map(recent_flows).collect();
         for (cpu, more) in self.rings.cpus().zip(split_flow_capacity_among_cpus(room, &recent_flows)) {
-            self.maps.reserve_flow_entries_for_cpu(cpu as u32, self.acknowledged_flows[cpu], more);
+            self.maps.reserve_flow_records_for_cpu(cpu as u32, self.acknowledged_flows[cpu], more);
         }
     }
 
@@ -164,7 +164,7 @@ impl FlowEventConsumer {
     pub fn set_flow_quota_of_each_cpu(&self, share: u64) {
         self.rings.reserve(share);
         for (cpu, acknowledged) in (0..).zip(&self.acknowledged_flows) {
-            self.maps.reserve_flow_entries_for_cpu(cpu, *acknowledged, share);
+            self.maps.reserve_flow_records_for_cpu(cpu, *acknowledged, share);
         }
     }
 

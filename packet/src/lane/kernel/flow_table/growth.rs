@@ -4,7 +4,7 @@
 //! caches. The index therefore starts small and is doubled before it fills up
 //! ([`FlowTable::grow`]):
 //!
-//! 1. A larger index and more cells are allocated on a background thread, because the kernel takes
+//! 1. A larger index and more records are allocated on a background thread, because the kernel takes
 //!    milliseconds for that. The first larger index is allocated while the table is still nearly empty
 //!    ([`crate::lane::kernel::program::MapCapacities::preallocated_flows`]).
 //! 2. The larger index is published, and the eBPF program starts to search both indexes. A
@@ -28,7 +28,7 @@ use super::growth_stage::{
 };
 use super::index::FlowIndex;
 use super::table::{FlowTable, FlowTableState, table_full_error};
-use crate::lane::kernel::abi::MAX_RESERVED_CELLS_PER_CPU;
+use crate::lane::kernel::abi::MAX_RESERVED_RECORDS_PER_CPU;
 use crate::lane::kernel::sys::insert_inner_map;
 use crate::time::BootTime;
 
@@ -39,7 +39,7 @@ const GROWTH_FACTOR: u32 = 2;
 const BUCKETS_COPIED_PER_GROWTH_STEP: u32 = 512;
 /// The number of free flow records that the table should always have. The eBPF program can create
 /// this many flows on one CPU before user space reserves more records for it.
-const MIN_FREE_CAPACITY: u32 = MAX_RESERVED_CELLS_PER_CPU as u32;
+const MIN_FREE_CAPACITY: u32 = MAX_RESERVED_RECORDS_PER_CPU as u32;
 /// The reserve is allocated when the flows fill the initial capacity divided by this value.
 const CAPACITY_DIVISOR_FOR_RESERVE: u32 = 16;
 
@@ -73,10 +73,10 @@ impl FlowTable {
             return false;
         }
         let left = inner.capacity.saturating_sub(self.flow_count(inner));
-        let cells =
-            inner.cell_count() - inner.first_unused_flow_entry + inner.free_flow_record_indexes.len() as u32;
+        let records = inner.record_count() - inner.first_unused_flow_record
+            + inner.free_flow_record_indexes.len() as u32;
         left < (inner.capacity / 4).max(MIN_FREE_CAPACITY.min(inner.capacity / 2))
-            || cells < MIN_FREE_CAPACITY.min(inner.capacity / 2)
+            || records < MIN_FREE_CAPACITY.min(inner.capacity / 2)
     }
 
     /// Starts growing, unless the table is already growing or has reached its maximum capacity.
@@ -293,7 +293,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::lane::kernel::abi::{FlowCell, Plain};
+    use crate::lane::kernel::abi::{FlowTableRecord, Plain};
     use crate::lane::kernel::program::hook::Hook;
     use crate::lane::kernel::program::loader::LoadedEbpfProgram;
     use crate::lane::kernel::program::sizes::MapCapacities;
@@ -327,7 +327,7 @@ mod tests {
         for port in 0..(sizes.initial_flows / CAPACITY_DIVISOR_FOR_RESERVE) as u16 {
             table.grow();
             assert!(matches!(table.lock_state().reserve, FlowTableReserve::Planned(_)), "{port} flows");
-            let flow = FlowCell { client_port: port.to_be_bytes(), ..FlowCell::zeroed() };
+            let flow = FlowTableRecord { client_port: port.to_be_bytes(), ..FlowTableRecord::zeroed() };
             table.put_flow(&flow, None).unwrap_or_else(|e| panic!("{e}"));
         }
         assert_eq!(table.grow(), FlowTableGrowthStatus::Idle);
@@ -344,7 +344,7 @@ mod tests {
         let kernel = load_with_small_table();
         let table = kernel.maps().flow_table();
         for port in 0..=INITIAL_CAPACITY as u16 {
-            let flow = FlowCell { client_port: port.to_be_bytes(), ..FlowCell::zeroed() };
+            let flow = FlowTableRecord { client_port: port.to_be_bytes(), ..FlowTableRecord::zeroed() };
             table.put_flow(&flow, None).unwrap_or_else(|e| panic!("{e}"));
         }
         assert_eq!(table.lock_state().capacity, GROWTH_FACTOR * INITIAL_CAPACITY);

@@ -130,6 +130,6 @@ fn replace_slot(word: &AtomicU64, from: u64, to: u64) -> bool {
 }
 
 /// Packs a tuple's hash and the index of its flow record into one element of the flow hash table.
-pub(crate) fn encode_hash_and_flow_entry(hash: u32, cell: u32) -> u64 {
-    u64::from(hash) << 32 | u64::from(cell + 1)
+pub(crate) fn encode_hash_and_flow_record(hash: u32, record: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(record + 1)
 }

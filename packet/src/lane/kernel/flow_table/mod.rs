@@ -1,5 +1,8 @@
 //! The flow table that the eBPF program and the engine share, and the events that keep the two in
 //! sync.
+//!
+//! A *record* is the part of a flow that both share. The engine adds an *entry* of its own
+//! ([`crate::flow::FlowEntry`]), and the flow cache has entries too.
 
 pub(super) mod background;
 mod by_tuple;

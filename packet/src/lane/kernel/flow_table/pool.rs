@@ -1,11 +1,11 @@
-//! The memory pool of the eBPF flow table. It grows in blocks of fixed-size records ("cells"), each
+//! The memory pool of the eBPF flow table. It grows in blocks of fixed-size records, each
 //! of which stores one flow.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use crate::lane::kernel::abi::{
-    CACHE_LINES_PER_BLOCK, FLOWS_PER_BLOCK, FlowCell, MAX_RESERVED_CELLS_PER_CPU, ShortcutLine,
+    CACHE_LINES_PER_BLOCK, FLOWS_PER_BLOCK, FlowTableRecord, MAX_RESERVED_RECORDS_PER_CPU, ShortcutLine,
 };
 use crate::lane::kernel::sys::{self, MappedArray, insert_inner_maps};
 
@@ -13,10 +13,10 @@ use crate::lane::kernel::sys::{self, MappedArray, insert_inner_maps};
 /// records. At any time, some records are waiting for an RCU grace period, and others are reserved
 /// for a CPU but unused.
 pub(crate) fn pool_blocks_for_flow_count(flows: u32) -> u32 {
-    let cells = u64::from(flows) + u64::from(flows / 4) + 2 * MAX_RESERVED_CELLS_PER_CPU as u64;
+    let records = u64::from(flows) + u64::from(flows / 4) + 2 * MAX_RESERVED_RECORDS_PER_CPU as u64;
     // Limit the number of flow records, because the hash table stores a record's index plus one in
     // 32 bits.
-    cells.min(u64::from(u32::MAX - 1)).div_ceil(u64::from(FLOWS_PER_BLOCK)) as u32
+    records.min(u64::from(u32::MAX - 1)).div_ceil(u64::from(FLOWS_PER_BLOCK)) as u32
 }
 
 /// The maps of maps through which the eBPF program finds the flow table's memory blocks and
@@ -31,19 +31,20 @@ pub(crate) struct FlowTableOuterBpfMaps {
 /// cache.
 #[derive(Debug)]
 pub(crate) struct FlowPoolBlock {
-    pub(crate) cells: MappedArray<FlowCell>,
+    pub(crate) records: MappedArray<FlowTableRecord>,
     pub(crate) flow_cache_lines: MappedArray<ShortcutLine>,
     pub(crate) map_fd: OwnedFd,
 }
 
 impl FlowPoolBlock {
     fn new() -> io::Result<FlowPoolBlock> {
-        const FLOW_CACHE_OFFSET: usize = FLOWS_PER_BLOCK as usize * size_of::<FlowCell>();
-        const { assert!(size_of::<ShortcutLine>() == size_of::<FlowCell>()) };
-        let cells = FLOWS_PER_BLOCK + CACHE_LINES_PER_BLOCK;
-        let map = sys::create_map::<u32, FlowCell>("pool", sys::TYPE_ARRAY, cells, sys::FLAG_MMAPABLE)?;
+        const FLOW_CACHE_OFFSET: usize = FLOWS_PER_BLOCK as usize * size_of::<FlowTableRecord>();
+        const { assert!(size_of::<ShortcutLine>() == size_of::<FlowTableRecord>()) };
+        let records = FLOWS_PER_BLOCK + CACHE_LINES_PER_BLOCK;
+        let map =
+            sys::create_map::<u32, FlowTableRecord>("pool", sys::TYPE_ARRAY, records, sys::FLAG_MMAPABLE)?;
         Ok(FlowPoolBlock {
-            cells: MappedArray::new(map.as_fd(), FLOWS_PER_BLOCK)?,
+            records: MappedArray::new(map.as_fd(), FLOWS_PER_BLOCK)?,
             flow_cache_lines: MappedArray::at_offset(map.as_fd(), FLOW_CACHE_OFFSET, CACHE_LINES_PER_BLOCK)?,
             map_fd: map,
         })

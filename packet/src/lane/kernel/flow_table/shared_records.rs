@@ -8,7 +8,7 @@ use crate::engine::is_in_ebpf_snat_range;
 use crate::flow::{
     BackendKey, Flow, FlowEntry, FlowId, FlowKey, RecordPredicate, SharedFlowTable, SnatReservation,
 };
-use crate::lane::kernel::abi::{self, FlowCell, Plain};
+use crate::lane::kernel::abi::{self, FlowTableRecord, Plain};
 use crate::lane::kernel::maps::BpfMaps;
 use crate::prefetch::prefetch;
 use crate::time::BootTime;
@@ -23,12 +23,12 @@ impl EbpfFlowRecords {
 }
 
 /// Returns a record with a flow's state and without its keys.
-fn encode_state(entry: &FlowEntry) -> FlowCell {
+fn encode_state(entry: &FlowEntry) -> FlowTableRecord {
     let flag = |on: bool, flag: u8| if on { flag } else { 0 };
     // The engine must see every packet while it resets a connection, so the flow is no longer
     // offloaded. The flow stays published to keep its SNAT port reserved.
     let is_offloaded = entry.snat_port().is_some_and(is_in_ebpf_snat_range) && !entry.is_resetting();
-    FlowCell {
+    FlowTableRecord {
         // Clear the lowest bit, because the eBPF program interprets an odd `last_seen` as the expiry
         // time of a flow cache entry.
         last_seen: entry.last_seen().0 & !1,
@@ -38,14 +38,14 @@ fn encode_state(entry: &FlowEntry) -> FlowCell {
             | flag(is_offloaded, abi::FLOW_OFFLOADED | entry.state_version() << abi::FLOW_VERSION_SHIFT),
         progress: entry.encoded_state(),
         snat_port: entry.snat_port().unwrap_or(0).to_be_bytes(),
-        ..FlowCell::zeroed()
+        ..FlowTableRecord::zeroed()
     }
 }
 
-fn encode_flow(flow: &Flow) -> FlowCell {
+fn encode_flow(flow: &Flow) -> FlowTableRecord {
     let abi::FlowKey { client, service, client_port, .. } = (&flow.key()).into();
     let snat = flow.backend_key().map_or([0; 16], |key| abi::wide(key.snat_address));
-    FlowCell { snat, client, service, client_port, ..encode_state(flow) }
+    FlowTableRecord { snat, client, service, client_port, ..encode_state(flow) }
 }
 
 impl SharedFlowTable for EbpfFlowRecords {
@@ -58,7 +58,7 @@ impl SharedFlowTable for EbpfFlowRecords {
     }
 
     fn write_unpublished(&mut self, id: FlowId, flow: &Flow) {
-        self.table().lock_state().write_cell(id.0, &encode_flow(flow));
+        self.table().lock_state().write_record(id.0, &encode_flow(flow));
     }
 
     fn publish(&mut self, id: FlowId, flow: &Flow, is_tracked: RecordPredicate<'_>) -> bool {
@@ -88,11 +88,11 @@ impl SharedFlowTable for EbpfFlowRecords {
     }
 
     fn holds(&self, id: FlowId, key: &FlowKey, backend: u32, (snat, snat_port): (IpAddr, u16)) -> bool {
-        let cell = self.table().read(id.0);
-        cell.marks & abi::FLOW_MARK_INSERTED != 0
-            && (cell.backend, cell.snat, cell.snat_port)
+        let record = self.table().read(id.0);
+        record.marks & abi::FLOW_MARK_INSERTED != 0
+            && (record.backend, record.snat, record.snat_port)
                 == (backend, abi::wide(snat), snat_port.to_be_bytes())
-            && cell.key() == key.into()
+            && record.key() == key.into()
     }
 
     fn last_forwarded_at(&self, id: FlowId) -> BootTime {

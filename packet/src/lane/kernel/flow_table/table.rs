@@ -9,12 +9,12 @@
 //!
 //! # Concurrency
 //!
-//! - A *cell* of the pool is either free, granted to one CPU for a new flow
-//!   ([`FlowTable::reserve_flow_entries_for_cpu`]), or in the index. Only user space allocates and frees
-//!   cells, and only user space removes flows.
-//! - The cell of a removed flow is reused only after an RCU grace period (`deferred_free`). A
+//! - A *record* of the pool is either free, granted to one CPU for a new flow
+//!   ([`FlowTable::reserve_flow_records_for_cpu`]), or in the index. Only user space allocates and frees
+//!   records, and only user space removes flows.
+//! - The record of a removed flow is reused only after an RCU grace period (`deferred_free`). A
 //!   program run that has just found the flow can be delayed, for example on a preempted virtual
-//!   CPU, and must not see a different flow in the cell. Anything that it still writes to the cell
+//!   CPU, and must not see a different flow in the record. Anything that it still writes to the record
 //!   is discarded.
 //! - Both user space and the eBPF program insert and remove index slots, always by
 //!   compare-and-swap. After an insertion each writer searches again to detect a concurrent
@@ -35,12 +35,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use super::cache_size::FlowCacheSize;
 use super::deferred_free::DeferredFreeList;
 use super::growth_stage::{FlowTableGrowthStage, FlowTableReserve};
-use super::index::{FlowIndex, encode_hash_and_flow_entry};
+use super::index::{FlowIndex, encode_hash_and_flow_record};
 use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps, pool_blocks_for_flow_count};
 use crate::flow::{BackendKey, State};
 use crate::lane::kernel::abi::{
-    self, ABANDONED_CELL, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowCell, FlowKey, NOBODY, Plain,
-    Tally,
+    self, ABANDONED_RECORD, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowKey, FlowTableRecord, NOBODY,
+    Plain, Tally,
 };
 use crate::lane::kernel::cpu_memory::CpuMemory;
 use crate::lane::kernel::program::sizes::MapCapacities;
@@ -51,9 +51,11 @@ use crate::time::BootTime;
 
 /// Must match `INDEX_HASH_MULTIPLIER` in `packet/bpf/table.h`.
 pub(crate) const INDEX_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
-const FLOW_ENTRY_STATE_WORD_INDEX: usize = 1;
-const FLOW_ENTRY_SERVICE_WORD_INDEX: usize = offset_of!(FlowCell, service) / 8;
-const _: () = assert!(offset_of!(FlowCell, backend) == 8 && offset_of!(FlowCell, service).is_multiple_of(8));
+const RECORD_STATE_WORD_INDEX: usize = 1;
+const RECORD_SERVICE_WORD_INDEX: usize = offset_of!(FlowTableRecord, service) / 8;
+const _: () = assert!(
+    offset_of!(FlowTableRecord, backend) == 8 && offset_of!(FlowTableRecord, service).is_multiple_of(8)
+);
 
 /// The flow table. A mutex serialises the user-space writers.
 #[derive(Debug)]
@@ -84,7 +86,7 @@ pub(crate) struct FlowTableState {
     /// The memory for the first resize.
     pub(crate) reserve: FlowTableReserve,
     /// The index of the first flow record that has never been used.
-    pub(crate) first_unused_flow_entry: u32,
+    pub(crate) first_unused_flow_record: u32,
     pub(crate) free_flow_record_indexes: Vec<u32>,
     pub(crate) deferred_free_list: DeferredFreeList,
     pub(crate) flow_cache_size: FlowCacheSize,
@@ -92,13 +94,13 @@ pub(crate) struct FlowTableState {
 }
 
 impl FlowTableState {
-    pub(super) fn read_flow_record(&self, number: u32) -> Option<FlowCell> {
-        self.flow_pool_blocks.get((number / FLOWS_PER_BLOCK) as usize)?.cells.read(number % FLOWS_PER_BLOCK)
+    pub(super) fn read_flow_record(&self, number: u32) -> Option<FlowTableRecord> {
+        self.flow_pool_blocks.get((number / FLOWS_PER_BLOCK) as usize)?.records.read(number % FLOWS_PER_BLOCK)
     }
 
-    pub(crate) fn flow_entry_atomic_words(&self, number: u32) -> &[AtomicU64] {
+    pub(crate) fn flow_record_atomic_words(&self, number: u32) -> &[AtomicU64] {
         let block = self.flow_pool_blocks.get((number / FLOWS_PER_BLOCK) as usize);
-        block.and_then(|block| block.cells.entry_words(number % FLOWS_PER_BLOCK)).unwrap_or(&[])
+        block.and_then(|block| block.records.entry_words(number % FLOWS_PER_BLOCK)).unwrap_or(&[])
     }
 
     /// Returns the hash table into which new flows are inserted. During a resize, also returns the
@@ -135,7 +137,7 @@ impl FlowTableState {
     }
 
     pub(super) fn prefetch_record(&self, number: u32) {
-        prefetch(self.flow_entry_atomic_words(number));
+        prefetch(self.flow_record_atomic_words(number));
     }
 
     pub(super) fn prefetch_bucket(&self, hash: u32) {
@@ -178,20 +180,20 @@ impl FlowTableState {
     pub(crate) fn allocate_flow_record(&mut self) -> Option<u32> {
         self.deferred_free_list.reclaim(&mut self.free_flow_record_indexes);
         self.free_flow_record_indexes.pop().or_else(|| {
-            let fresh =
-                (self.first_unused_flow_entry < self.cell_count()).then_some(self.first_unused_flow_entry)?;
-            self.first_unused_flow_entry += 1;
+            let fresh = (self.first_unused_flow_record < self.record_count())
+                .then_some(self.first_unused_flow_record)?;
+            self.first_unused_flow_record += 1;
             Some(fresh)
         })
     }
 
-    pub(crate) fn cell_count(&self) -> u32 {
+    pub(crate) fn record_count(&self) -> u32 {
         (self.flow_pool_blocks.len() as u32).saturating_mul(FLOWS_PER_BLOCK)
     }
 
     /// Returns the number of flow records that are in use or reserved for a CPU.
     pub(crate) fn allocated_flow_record_count(&self) -> u32 {
-        self.first_unused_flow_entry
+        self.first_unused_flow_record
             - self.free_flow_record_indexes.len() as u32
             - self.deferred_free_list.len() as u32
     }
@@ -207,22 +209,22 @@ impl FlowTableState {
         }
     }
 
-    fn remove_tuples(&self, number: u32, flow: &FlowCell) {
+    fn remove_tuples(&self, number: u32, flow: &FlowTableRecord) {
         let (index, other) = self.primary_and_secondary_hash_tables();
         for index in std::iter::once(index).chain(other) {
             if flow.service != NOBODY {
-                index.remove_slot(encode_hash_and_flow_entry(self.client_tuple_hash(&flow.key()), number));
+                index.remove_slot(encode_hash_and_flow_record(self.client_tuple_hash(&flow.key()), number));
             }
             if flow.flags & abi::FLOW_BOUND != 0 {
-                index.remove_slot(encode_hash_and_flow_entry(flow.reply_hash, number));
+                index.remove_slot(encode_hash_and_flow_record(flow.reply_hash, number));
             }
         }
     }
 
     /// Overwrites a published flow's `last_seen` and its state with those of `state`.
-    pub(super) fn write_state(&self, number: u32, state: &FlowCell) {
-        let words = self.flow_entry_atomic_words(number).iter().zip(flow_entry_to_words(state));
-        words.take(FLOW_ENTRY_STATE_WORD_INDEX + 1).for_each(|(word, new)| word.store(new, Ordering::SeqCst));
+    pub(super) fn write_state(&self, number: u32, state: &FlowTableRecord) {
+        let words = self.flow_record_atomic_words(number).iter().zip(flow_record_to_words(state));
+        words.take(RECORD_STATE_WORD_INDEX + 1).for_each(|(word, new)| word.store(new, Ordering::SeqCst));
         if let Some(flow) = self.read_flow_record(number) {
             self.remove_flow_cache_entry(&flow);
         }
@@ -232,42 +234,42 @@ impl FlowTableState {
     /// Returns whether the record was queued.
     pub(crate) fn reclaim_record_of_failed_insert(&mut self, number: u32) -> bool {
         let state = self
-            .flow_entry_atomic_words(number)
-            .get(FLOW_ENTRY_STATE_WORD_INDEX)
+            .flow_record_atomic_words(number)
+            .get(RECORD_STATE_WORD_INDEX)
             .map(|word| word.load(Ordering::SeqCst));
-        let is_abandoned = state == Some(ABANDONED_CELL);
+        let is_abandoned = state == Some(ABANDONED_RECORD);
         if is_abandoned {
             self.defer_free(number);
         }
         is_abandoned
     }
 
-    /// Queues a flow record for freeing, and returns its last [`FlowCell::progress`].
+    /// Queues a flow record for freeing, and returns its last [`FlowTableRecord::progress`].
     pub(super) fn defer_free(&mut self, number: u32) -> u8 {
         // Clear the flow's flags. A running eBPF program may have just looked up this flow. It then
         // passes the packet to user space instead of forwarding it.
-        let word = self.flow_entry_atomic_words(number).get(FLOW_ENTRY_STATE_WORD_INDEX);
+        let word = self.flow_record_atomic_words(number).get(RECORD_STATE_WORD_INDEX);
         let before = word.map_or(0, |word| word.swap(u64::from(NOBODY), Ordering::SeqCst));
         self.deferred_free_list.add(number);
-        before.to_le_bytes()[offset_of!(FlowCell, progress) % 8]
+        before.to_le_bytes()[offset_of!(FlowTableRecord, progress) % 8]
     }
 
-    pub(super) fn write_cell(&self, number: u32, flow: &FlowCell) {
+    pub(super) fn write_record(&self, number: u32, flow: &FlowTableRecord) {
         // Write the service field last, because the eBPF program may already find this record.
         // Until the service is set, the program passes the flow's packets to user space. It
         // therefore never uses a half-written record.
-        let words = self.flow_entry_atomic_words(number);
-        let from: [u64; 8] = flow_entry_to_words(flow);
-        for (at, word) in words.iter().enumerate().filter(|(at, _)| *at != FLOW_ENTRY_SERVICE_WORD_INDEX) {
+        let words = self.flow_record_atomic_words(number);
+        let from: [u64; 8] = flow_record_to_words(flow);
+        for (at, word) in words.iter().enumerate().filter(|(at, _)| *at != RECORD_SERVICE_WORD_INDEX) {
             word.store(from[at], Ordering::Release);
         }
-        if let Some(word) = words.get(FLOW_ENTRY_SERVICE_WORD_INDEX) {
-            word.store(from[FLOW_ENTRY_SERVICE_WORD_INDEX], Ordering::Release);
+        if let Some(word) = words.get(RECORD_SERVICE_WORD_INDEX) {
+            word.store(from[RECORD_SERVICE_WORD_INDEX], Ordering::Release);
         }
     }
 }
 
-fn flow_entry_to_words(flow: &FlowCell) -> [u64; 8] {
+fn flow_record_to_words(flow: &FlowTableRecord) -> [u64; 8] {
     // SAFETY: both types are 64 bytes of plain data, and every bit pattern is a valid `[u64; 8]`.
     unsafe { std::mem::transmute_copy(flow) }
 }
@@ -309,7 +311,7 @@ impl FlowTable {
                 growth_stage: FlowTableGrowthStage::Idle,
                 retry_growth_at: BootTime(0),
                 reserve,
-                first_unused_flow_entry: 0,
+                first_unused_flow_record: 0,
                 free_flow_record_indexes: Vec::new(),
                 deferred_free_list: deferred,
                 flow_cache_size: FlowCacheSize::default(),
@@ -368,8 +370,8 @@ impl FlowTable {
     }
 
     /// Returns a flow record. A record that does not exist is all zeros.
-    pub(super) fn read(&self, number: u32) -> FlowCell {
-        self.lock_state().read_flow_record(number).unwrap_or(FlowCell::zeroed())
+    pub(super) fn read(&self, number: u32) -> FlowTableRecord {
+        self.lock_state().read_flow_record(number).unwrap_or(FlowTableRecord::zeroed())
     }
 
     /// Returns the record that reserves `reply_tuple`, or else a free record, for a new flow. Fails
@@ -378,7 +380,7 @@ impl FlowTable {
         let mut inner = self.lock_state();
         match reply_tuple.and_then(|tuple| inner.find_reservation(tuple)) {
             Some(number) => Ok(number),
-            None => self.allocate_entry_or_grow(&mut inner),
+            None => self.allocate_record_or_grow(&mut inner),
         }
     }
 
@@ -388,25 +390,25 @@ impl FlowTable {
     pub(super) fn publish(
         &self,
         number: u32,
-        flow: &FlowCell,
+        flow: &FlowTableRecord,
         reply_tuple: Option<&BackendKey>,
         is_tracked: impl Fn(u32) -> bool,
     ) -> io::Result<()> {
         let inner = &mut *self.lock_state();
         let reply_hash = reply_tuple.map(|tuple| inner.reply_tuple_hash(tuple));
-        let flow = FlowCell {
+        let flow = FlowTableRecord {
             number,
             reply_hash: reply_hash.unwrap_or(0),
             protocol: reply_tuple.map_or(0, |tuple| tuple.protocol),
             marks: abi::FLOW_MARK_INSERTED,
             ..*flow
         };
-        inner.write_cell(number, &flow);
+        inner.write_record(number, &flow);
         let unreserved = reply_hash.filter(|hash| inner.find(*hash, |other| other == number).is_none());
         for hash in unreserved.into_iter().chain([inner.client_tuple_hash(&flow.key())]) {
             if let Err(error) = self.insert_tuple(inner, hash, number) {
                 inner.remove_tuples(number, &flow);
-                inner.write_cell(number, &FlowCell { marks: 0, ..flow });
+                inner.write_record(number, &FlowTableRecord { marks: 0, ..flow });
                 return Err(error);
             }
         }
@@ -439,8 +441,8 @@ impl FlowTable {
         if inner.find_by_reply_tuple(tuple, |_| true).is_some() {
             return Ok(false);
         }
-        let number = self.allocate_entry_or_grow(&mut inner)?;
-        let flow = FlowCell {
+        let number = self.allocate_record_or_grow(&mut inner)?;
+        let flow = FlowTableRecord {
             backend: NOBODY,
             flags: abi::FLOW_BOUND | abi::FLOW_OFFLOADED,
             snat_port: tuple.snat_port.to_be_bytes(),
@@ -448,9 +450,9 @@ impl FlowTable {
             service: NOBODY,
             protocol: tuple.protocol,
             reply_hash: hash,
-            ..FlowCell::zeroed()
+            ..FlowTableRecord::zeroed()
         };
-        inner.write_cell(number, &flow);
+        inner.write_record(number, &flow);
         if let Err(error) = self.insert_tuple(&mut inner, hash, number) {
             inner.defer_free(number);
             return Err(error);
@@ -479,18 +481,18 @@ impl FlowTable {
 
     /// Allocates a record for a new flow, and grows the flow table if it is full. At the maximum capacity,
     /// the spare records are used too, because the engine limits the number of flows.
-    fn allocate_entry_or_grow(&self, inner: &mut FlowTableState) -> io::Result<u32> {
+    fn allocate_record_or_grow(&self, inner: &mut FlowTableState) -> io::Result<u32> {
         while inner.capacity < self.max_capacity {
             if (inner.allocated_flow_record_count() < inner.capacity
                 || self.flow_count(inner) < inner.capacity)
-                && let Some(cell) = inner.allocate_flow_record()
+                && let Some(record) = inner.allocate_flow_record()
             {
-                return Ok(cell);
+                return Ok(record);
             }
             self.grow_blocking(inner)?;
         }
-        if let Some(cell) = inner.allocate_flow_record() {
-            return Ok(cell);
+        if let Some(record) = inner.allocate_flow_record() {
+            return Ok(record);
         }
         if inner.deferred_free_list.len() > 0 {
             inner.deferred_free_list.reclaim_blocking(&mut inner.free_flow_record_indexes)?;
@@ -504,7 +506,7 @@ impl FlowTable {
         while !inner
             .primary_and_secondary_hash_tables()
             .0
-            .insert_slot(encode_hash_and_flow_entry(hash, number))
+            .insert_slot(encode_hash_and_flow_record(hash, number))
         {
             if inner.capacity >= self.max_capacity {
                 return Err(table_full_error());
@@ -516,7 +518,7 @@ impl FlowTable {
 }
 
 /// Returns whether a flow has the protocol and the SNAT address and port of a reply tuple.
-fn has_snat_of(flow: &FlowCell, tuple: &BackendKey) -> bool {
+fn has_snat_of(flow: &FlowTableRecord, tuple: &BackendKey) -> bool {
     let wanted = (abi::wide(tuple.snat_address), tuple.snat_port.to_be_bytes(), tuple.protocol);
     flow.flags & abi::FLOW_BOUND != 0 && (flow.snat, flow.snat_port, flow.protocol) == wanted
 }
@@ -544,9 +546,9 @@ pub(crate) fn table_full_error() -> io::Error {
 #[derive(Debug, Default)]
 pub(crate) struct PerCpuFlowReservationCounts {
     /// The number of this CPU's flow records that user space has checked for failed insertions.
-    /// `abandoned_flow_entries` is the number of failed insertions that it found.
+    /// `abandoned_flow_records` is the number of failed insertions that it found.
     pub(crate) flow_records_checked_for_reclaim: AtomicU64,
-    pub(crate) abandoned_flow_entries: AtomicU64,
+    pub(crate) abandoned_flow_records: AtomicU64,
 }
 
 #[cfg(test)]
@@ -593,7 +595,7 @@ mod tests {
     /// Freed flow records must be reused promptly. A delay of half a second would make the table
     /// grow by 22 MiB during a flood on a fast machine.
     #[test]
-    fn freed_cells_are_reused_before_fresh_ones() {
+    fn freed_records_are_reused_before_fresh_ones() {
         const FLOWS_PER_ROUND: u16 = 4000;
         let kernel =
             LoadedEbpfProgram::load(Hook::Xdp, MapCapacities::default()).unwrap_or_else(|e| panic!("{e}"));
@@ -601,26 +603,26 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(60);
         for _ in 0..50 {
             for port in 0..FLOWS_PER_ROUND {
-                let flow = FlowCell { client_port: port.to_be_bytes(), ..FlowCell::zeroed() };
+                let flow = FlowTableRecord { client_port: port.to_be_bytes(), ..FlowTableRecord::zeroed() };
                 table.put_flow(&flow, None).unwrap_or_else(|e| panic!("{e}"));
                 assert!(table.remove(Some(&flow.key()), None));
             }
             while table.lock_state().deferred_free_list.len() > usize::from(FLOWS_PER_ROUND) {
-                assert!(Instant::now() < end, "removed cells were not freed in time");
+                assert!(Instant::now() < end, "removed records were not freed in time");
                 let FlowTableState { free_flow_record_indexes: free, deferred_free_list: deferred, .. } =
                     &mut *table.lock_state();
                 deferred.reclaim(free);
                 std::thread::yield_now();
             }
         }
-        let fresh = table.lock_state().first_unused_flow_entry;
-        assert!(fresh <= 4 * u32::from(FLOWS_PER_ROUND), "{fresh} cells for one flow at a time");
+        let fresh = table.lock_state().first_unused_flow_record;
+        assert!(fresh <= 4 * u32::from(FLOWS_PER_ROUND), "{fresh} records for one flow at a time");
     }
 
     /// The eBPF program can give up inserting a flow right after the engine has found its record.
     /// The engine must not use that stale record.
     #[test]
-    fn cell_abandoned_during_a_lookup_is_not_returned() {
+    fn record_abandoned_during_a_lookup_is_not_returned() {
         let kernel =
             LoadedEbpfProgram::load(Hook::Xdp, MapCapacities::default()).unwrap_or_else(|e| panic!("{e}"));
         let table = kernel.maps().flow_table();
@@ -643,28 +645,28 @@ mod tests {
             snat_port: 1024,
         };
         let hash = table.lock_state().reply_tuple_hash(&tuple);
-        table.reserve_flow_entries_for_cpu(0, 0, 1);
+        table.reserve_flow_records_for_cpu(0, 0, 1);
         // Simulate a half-finished insertion. The eBPF program has inserted the reply tuple but has
         // not reported the flow yet.
         let number = table.locate_flow_reservation_in_ring(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
         let half = || {
             let inner = table.lock_state();
-            inner.write_cell(
+            inner.write_record(
                 number,
-                &FlowCell {
+                &FlowTableRecord {
                     flags: abi::FLOW_BOUND | abi::FLOW_OFFLOADED,
                     snat: abi::wide(tuple.snat_address),
                     snat_port: tuple.snat_port.to_be_bytes(),
                     protocol: tuple.protocol,
                     reply_hash: hash,
-                    ..FlowCell::zeroed()
+                    ..FlowTableRecord::zeroed()
                 },
             );
-            assert!(inner.index.insert_slot(encode_hash_and_flow_entry(hash, number)));
+            assert!(inner.index.insert_slot(encode_hash_and_flow_record(hash, number)));
         };
         // The eBPF program then either removes the reply tuple again or completes the flow.
         let withdraw =
-            |index: &FlowIndex| assert!(index.remove_slot(encode_hash_and_flow_entry(hash, number)));
+            |index: &FlowIndex| assert!(index.remove_slot(encode_hash_and_flow_record(hash, number)));
         let taken = table.cpu_counters.word_at(0, offset_of!(Tally, taken)).unwrap();
         let commit = || taken.store(1, Ordering::SeqCst);
         for removed in [false, true] {
@@ -700,7 +702,7 @@ mod tests {
             let deferred = table.lock_state().deferred_free_list.contains(number);
             assert_eq!(
                 deferred, removed,
-                "the cell must be queued for freeing exactly if its flow was removed"
+                "the record must be queued for freeing exactly if its flow was removed"
             );
         }
     }

@@ -113,7 +113,7 @@ impl<T: Plain> Arena<T> {
     }
 
     /// Writes the array element at offset `at` within the allocated range `run`.
-    pub(crate) fn write_cell(&self, run: ArenaRange, at: u32, cell: &T) {
+    pub(crate) fn write_record(&self, run: ArenaRange, at: u32, cell: &T) {
         let number = run.start + at;
         debug_assert!(at < run.len, "cell {at} of {}", run.len);
         if let Some(cells) = self.blocks.get((number / self.cells_per_block) as usize) {

@@ -526,7 +526,7 @@ impl PlanWriter {
         for (at, slots) in (0..).zip(lines) {
             let mut line = SlotLine::zeroed();
             line.slots[..slots.len()].copy_from_slice(slots);
-            self.maglev_arena.write_cell(run, at, &line);
+            self.maglev_arena.write_record(run, at, &line);
         }
         Ok(Some(run))
     }
@@ -547,7 +547,7 @@ impl PlanWriter {
         });
         let run = run.map_err(EbpfError::map_access("write the forwarding plan to the BPF maps"))?;
         for (at, cell) in (0..).zip(&layout.cells) {
-            self.vip_table_arena.write_cell(run, at, cell);
+            self.vip_table_arena.write_record(run, at, cell);
         }
         // The previous VIP table stays intact for packets that the eBPF program is already
         // processing.
