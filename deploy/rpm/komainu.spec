@@ -8,7 +8,6 @@ Version: %{komainu_version}
 Release: %{komainu_release}
 Summary: Highly available load balancer for a pair of machines
 License: MIT OR Apache-2.0
-URL: https://github.com/komainu-lb/komainu
 # Automatic dependencies would add the interpreters of the optional cloud hooks and examples.
 AutoReqProv: no
 Requires: libc.so.6(GLIBC_%{glibc})(64bit), libgcc_s.so.1()(64bit)

@@ -36,7 +36,7 @@ use self::value::{
     version,
     propagate_version = true,
     max_term_width = 110,
-    after_help = "Run `komainu help COMMAND` for the options of a command.\nManual: `man komainu`, /usr/share/doc/komainu, https://github.com/komainu-lb/komainu/tree/main/docs"
+    after_help = "Run `komainu help COMMAND` for the options of a command.\nManual: `man komainu`, /usr/share/doc/komainu"
 )]
 pub struct Cli {
     /// The node to connect to, and the output format.

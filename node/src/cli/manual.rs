@@ -224,7 +224,7 @@ fn render_command_pages(
     if !words.is_empty() {
         text += ".BR komainu (1),\n";
     }
-    text += "/usr/share/doc/komainu, https://github.com/komainu\\-lb/komainu\n";
+    text += "/usr/share/doc/komainu\n";
     write(&man.get_filename(), &text)
 }
 
