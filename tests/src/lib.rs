@@ -230,11 +230,33 @@ impl TestBed {
     /// batch's results. The retries cover a short delay: `status` shows a configuration change
     /// before the data path applies it.
     pub fn send_requests_until(&self, what: &str, good: impl Fn(&RequestCounts) -> bool) -> RequestCounts {
+        self.send_requests_to_until(http_address(0), what, good)
+    }
+
+    /// Like [`Self::send_requests_until`], for the HTTP service at `address`.
+    pub fn send_requests_to_until(
+        &self,
+        address: SocketAddr,
+        what: &str,
+        good: impl Fn(&RequestCounts) -> bool,
+    ) -> RequestCounts {
         komainu_lab::cluster::wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {
-            let tally = send_requests(self.client(), http_address(0), 60, RESPONSE_TIMEOUT);
-            if good(&tally) { Ok(tally) } else { Err(format!("{tally:?}")) }
+            let tally = send_requests(self.client(), address, 60, RESPONSE_TIMEOUT);
+            if good(&tally) { Ok(tally) } else { Err(format!("{address}: {tally:?}")) }
         })
         .unwrap()
+    }
+
+    /// Waits until the HTTP service on `port` of the IPv4 VIP has answered five requests in a row.
+    pub fn wait_until_served(&self, port: u16) {
+        let request = |_| match send_requests(self.client(), (vip(0), port).into(), 1, Duration::from_secs(1))
+        {
+            counts if counts.failed == 0 => Ok(()),
+            counts => Err(format!("{:?}", counts.failures)),
+        };
+        let what = format!("responses from port {port} of the VIP");
+        komainu_lab::cluster::wait_for(&what, CLUSTER_STATE_WAIT_TIMEOUT, || (0..5).try_for_each(request))
+            .unwrap();
     }
 
     /// Starts sending one datagram per millisecond to the echo service, and waits until replies

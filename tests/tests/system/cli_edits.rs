@@ -1,10 +1,9 @@
 //! A site can be built, changed and inspected from the command line without editing a file.
 
 use komainu_lab::StandardTopology;
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::addr;
-use komainu_lab::traffic::http::send_requests;
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
 use serde_json::Value;
 
@@ -30,14 +29,6 @@ fn config_revision(bed: &TestBed) -> u64 {
     run_cli_json(bed, "export")["revision"].as_u64().unwrap()
 }
 
-fn wait_until_served(bed: &TestBed, port: u16) {
-    wait_for(&format!("responses on port {port}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let counts = send_requests(bed.client(), (vip(0), port).into(), 5, RESPONSE_TIMEOUT);
-        if counts.failed == 0 { Ok(()) } else { Err(format!("{counts:?}")) }
-    })
-    .unwrap();
-}
-
 #[test]
 fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
@@ -58,9 +49,9 @@ fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
             .1;
     let add_service = format!("service add web --group web --vip {vip} --port {HTTP_PORT} --mode nat");
     run_cli(&bed, 0, &format!("{add_service} --backend be1={backend}"));
-    wait_until_served(&bed, HTTP_PORT);
+    bed.wait_until_served(HTTP_PORT);
     run_cli(&bed, 0, "service set web port=8081");
-    wait_until_served(&bed, 8081);
+    bed.wait_until_served(8081);
 
     let history = run_cli(&bed, 0, "history");
     assert_contains(&history, &["added group web", "added service web", "changed service web (port)"]);

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder};
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_lab::traffic::http::{RequestCounts, send_requests};
+use komainu_lab::traffic::http::RequestCounts;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
@@ -46,15 +46,7 @@ fn dual_stack_toml(lab: &Lab) -> String {
 
 /// Sends batches of requests over one address family until all succeed and satisfy `good`.
 fn wait_until_served(bed: &TestBed, family: usize, what: &str, good: impl Fn(&RequestCounts) -> bool) {
-    wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let counts = send_requests(bed.client(), http_address(family), 60, RESPONSE_TIMEOUT);
-        if counts.failed == 0 && good(&counts) {
-            Ok(())
-        } else {
-            Err(format!("IPv{}: {counts:?}", [4, 6][family]))
-        }
-    })
-    .unwrap();
+    bed.send_requests_to_until(http_address(family), what, |counts| counts.failed == 0 && good(counts));
 }
 
 #[test]

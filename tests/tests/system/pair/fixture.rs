@@ -4,15 +4,11 @@ use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_lab::traffic::http::send_requests;
 use komainu_tests::chaos::administrator::Administrator;
 use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config, vip};
 
 use super::{heal_partition, partition_balancers, wait_for_standalone_mode};
 use crate::readiness::fixture::LONG_LEASE_TIMING_TOML;
-
-/// The timeout of one request. It is short, because a request that fails is repeated.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a pair whose long leases survive a busy machine.
 pub fn unstarted_pair() -> TestBed {
@@ -82,16 +78,6 @@ pub fn wait_for_state(bed: &TestBed, present: &[&str], absent: &[&str]) {
         })
         .unwrap();
     }
-}
-
-/// Waits until a client gets an HTTP response from `port` of the IPv4 VIP.
-#[track_caller]
-pub fn wait_until_served(bed: &TestBed, port: u16) {
-    wait_for(&format!("a response from port {port} of the VIP"), CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let counts = send_requests(bed.client(), (vip(0), port).into(), 1, REQUEST_TIMEOUT);
-        if counts.failed == 0 { Ok(()) } else { Err(format!("{:?}", counts.failures)) }
-    })
-    .unwrap();
 }
 
 /// Asserts that no running node keeps a second state or warns about one.
