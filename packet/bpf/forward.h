@@ -391,6 +391,8 @@ INLINE int forward_reply(context *ctx, int v6, struct shared *c, struct cpu *me,
 INLINE int forward_flow_reply(context *ctx, int v6, struct shared *c, struct cpu *me, u32 in, const struct packet *p, struct flow *f,
                               const struct service *s, u16 port, u64 now)
 {
+    if (unlikely(may_answer_probe(ctx, v6, p)))
+        return punt(in, PUNT_SEGMENT);
     struct flow *changed = 0;
     u32 flow_flags = READ_ONCE(f->flags);
     if (unlikely(!is_plain(p) || !(flow_flags & FLOW_STEADY))) {
@@ -452,7 +454,7 @@ INLINE int forward_transparent_reply(context *ctx, int v6, struct shared *c, str
         may_be_tracked(s, hash_flow(HASH_SEED, v6, p->dst, p->dst_port, (const u32 *)r->vip, port, p->protocol))) {
         struct flow *f = ranged ? known : find_flow_to_client(c, p, r->service);
         if (f) {
-            if (!is_plain(p))
+            if (!is_plain(p) || may_answer_probe(ctx, v6, p))
                 return punt(in, PUNT_SEGMENT);
             if (!(f->flags & FLOW_STEADY))
                 return punt(in, PUNT_UNSTEADY);

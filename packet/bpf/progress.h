@@ -200,4 +200,14 @@ INLINE int is_refusal(context *ctx, int v6, const struct packet *p)
     return p->flags & TCP_ACK && (void *)(seq + 1) <= (void *)(long)ctx->data_end && !*seq;
 }
 
+/* Returns whether a backend's segment may answer the engine's probe of an inherited connection
+ * (`src/engine/teardown/inherited.rs`). */
+INLINE int may_answer_probe(context *ctx, int v6, const struct packet *p)
+{
+    if (likely(!(p->flags & (TCP_SYN | TCP_RST))))
+        return 0;
+    u32 *ack = (void *)(long)ctx->data + ETH_LEN + (v6 ? IPV6_LEN : IPV4_LEN) + 8;
+    return (void *)(ack + 1) <= (void *)(long)ctx->data_end && (swap32(*ack) & PROBE_SEQUENCE_MASK) == PROBE_SEQUENCE_NUMBER + 1;
+}
+
 #endif

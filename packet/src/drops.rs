@@ -112,6 +112,9 @@ reasons! {
     /// A backend rejected a connection, or answered it too late, and the connection was moved to
     /// another backend.
     Redispatched = "redispatched",
+    /// A backend or its firewall rejected the probe of a connection, which says nothing about the
+    /// connection.
+    ProbeRefused = "probe_refused",
 }
 
 impl From<Malformed> for Reason {

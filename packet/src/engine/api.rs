@@ -142,7 +142,8 @@ impl Engine {
         self.pipeline.process(&cx, frame)
     }
 
-    /// Closes a limited number of the TCP connections to dead backends. Later calls close the rest.
+    /// Closes a limited number of the TCP connections to dead backends, and probes a limited number of
+    /// inherited ones. Later calls handle the rest.
     pub fn close_dead_connections(&mut self, now: BootTime, hops: &dyn NextHopLookup) {
         let cx = FrameContext {
             forwarding_tables: &self.forwarding_tables,
@@ -433,6 +434,12 @@ impl Engine {
     /// frame.
     pub fn set_flow_outbox(&mut self, outbox: Box<dyn FlowOutbox>) {
         self.pipeline.flows.outbox = Some(outbox);
+    }
+
+    /// Checks within the next minute whether the silent connections of `groups` that came from other nodes
+    /// still exist. Call this when reports of their ends may have been lost.
+    pub fn probe_inherited_flows(&mut self, groups: &[u32], now: BootTime) {
+        self.pipeline.probe_inherited_flows(groups, now);
     }
 
     /// Sends the new flows whose synchronisation is delayed at once.

@@ -60,6 +60,8 @@ events! {
     /// The source IP persistence table was full, so a client's entry was evicted or could not be
     /// created.
     PersistenceTableFull = "persistence_table_full",
+    /// The engine asked a backend whether a silent connection from another node still exists.
+    ConnectionProbed = "connection_probed",
 }
 
 impl Event {
@@ -72,6 +74,7 @@ impl Event {
         Event::FlowNotRemembered,
         Event::ConnectionReset,
         Event::PersistenceTableFull,
+        Event::ConnectionProbed,
     ];
 }
 

@@ -367,14 +367,16 @@ impl SyncedFlowImporter<'_> {
     }
 
     fn remove_by_flow_key(&mut self, name: &FlowKey, now: BootTime) -> FlowImportResult {
-        let accepts_removals =
-            |index: &u16| self.accepts_removals(&self.forwarding_tables.services()[usize::from(*index)], now);
-        let Some(index) = self.forwarding_tables.service_index(name.service).filter(accepts_removals) else {
+        let Some(index) = self.forwarding_tables.service_index(name.service) else {
             return FlowImportResult::Rejected;
         };
         let key =
             FlowKey { service: self.flows.service_and_backend_states.service_state_index(index), ..*name };
-        if let Some(id) = self.flows.flow_table.find(&key) {
+        let id = self.flows.flow_table.find(&key);
+        if !self.accepts_removals(&self.forwarding_tables.services()[usize::from(index)], now) {
+            return self.reject_removal(id);
+        }
+        if let Some(id) = id {
             self.close_flow_ended_on_peer(id, index, now);
         }
         FlowImportResult::Applied
@@ -396,7 +398,7 @@ impl SyncedFlowImporter<'_> {
         let id =
             current.into_iter().chain(former).find_map(|key| self.flows.flow_table.find_by_backend_key(&key));
         match (id, current) {
-            (Some(_), _) if !self.accepts_removals(service, now) => return FlowImportResult::Rejected,
+            (Some(_), _) if !self.accepts_removals(service, now) => return self.reject_removal(id),
             (Some(id), _) => self.close_flow_ended_on_peer(id, index, now),
             // The connection closed before it was synchronised.
             (None, Some(key)) if service.protocol == Protocol::Tcp => {
@@ -434,6 +436,15 @@ impl SyncedFlowImporter<'_> {
         // Mark the closed flow as this node's own so that it expires. Flows received from another
         // node do not expire.
         self.flows.flow_table.mark_as_locally_owned(id);
+    }
+
+    /// Keeps a flow whose end a former owner reports, because the ports may have a new connection by now. A
+    /// probe decides later.
+    fn reject_removal(&mut self, flow: Option<FlowId>) -> FlowImportResult {
+        if let Some(id) = flow {
+            self.flows.flow_table.marks_mut(id).set_end_reported();
+        }
+        FlowImportResult::Rejected
     }
 
     /// Returns whether another node may end this node's flows of a service.

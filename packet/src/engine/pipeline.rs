@@ -676,6 +676,7 @@ impl Pipeline {
                 return Err(Reason::Redispatched.into());
             }
         }
+        let segment = self.interpret_backend_segment(cx, (frame.bytes, ip), id, segment)?;
         let ends = NatRewriteEndpoints {
             src: Some((service.vip, service.destination_port(port))),
             dst: Some((client.ip(), client.port())),
@@ -731,6 +732,10 @@ impl Pipeline {
                 return Err(Reason::Redispatched.into());
             }
         }
+        let segment = match tracked {
+            Some(id) => self.interpret_backend_segment(cx, (frame.bytes, ip), id, segment)?,
+            None => segment,
+        };
         let verdict = self.forward_response(
             cx,
             frame,

@@ -10,12 +10,14 @@
 //! and its SNAT port is not reused. A backend that is unreachable keeps its sessions and their
 //! locks, so the engine keeps trying for [`MAX_CONNECTION_RESET_DURATION`].
 
+mod inherited;
 pub(crate) mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use self::inherited::InheritedFlowProbes;
 use super::context::FrameContext;
 use super::flow_tracker::FlowTracker;
 use super::generated_frames::{GeneratedFrames, GeneratedTcpSegmentRoute, TcpSegmentHeader};
@@ -101,6 +103,7 @@ pub(super) struct ConnectionCloser {
     next_teardown_step_at: BootTime,
     teardown_response_rate_limiter: TokenBucket,
     untracked_reset_limiter: TokenBucket,
+    inherited_flow_probes: Option<InheritedFlowProbes>,
 }
 
 impl ConnectionCloser {
@@ -115,6 +118,7 @@ impl ConnectionCloser {
             next_teardown_step_at: BootTime(0),
             teardown_response_rate_limiter: TokenBucket::new(TEARDOWN_RESPONSES_PER_SECOND),
             untracked_reset_limiter: TokenBucket::new(UNTRACKED_RESETS_PER_SECOND),
+            inherited_flow_probes: None,
         }
     }
 
@@ -150,7 +154,12 @@ impl ConnectionCloser {
         let check = (!self.dead_backends.is_empty() && !flows.flow_table.is_empty())
             .then_some(self.next_dead_backend_check_at);
         let attempt = self.teardowns_by_due_time.first().map(|(due, _)| *due);
-        [scan, check, attempt].into_iter().flatten().min().map(|due| due.max(self.next_teardown_step_at))
+        let probe = self.inherited_flow_probes.as_ref().map(|probes| probes.next_step_at);
+        [scan, check, attempt, probe]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|due| due.max(self.next_teardown_step_at))
     }
 
     fn schedule_teardown(&mut self, id: FlowId, teardown: Teardown) {

@@ -1,6 +1,6 @@
 //! Facts about a flow that only this node needs. Unlike the flow's state, they are not synchronised.
 
-/// The state of a flow that the passive health checks need.
+/// The state of a flow that the passive health checks and the probes after a takeover need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowMarks(u8);
 
@@ -9,10 +9,12 @@ impl FlowMarks {
     const SYN_REPEATED: u8 = 2;
     const PAYLOAD_FROM_BACKEND: u8 = 4;
     const MOVED: u8 = 8;
+    const INHERITED: u8 = 16;
+    const END_REPORTED: u8 = 32;
 
     /// The marks of a flow from another node, whose first packets this node has not seen.
     pub(super) const ADOPTED: FlowMarks =
-        FlowMarks(Self::DATA_IN_SYN | Self::SYN_REPEATED | Self::PAYLOAD_FROM_BACKEND);
+        FlowMarks(Self::DATA_IN_SYN | Self::SYN_REPEATED | Self::PAYLOAD_FROM_BACKEND | Self::INHERITED);
 
     /// Returns whether the client's SYN may have carried data.
     pub fn has_data_in_syn(self) -> bool {
@@ -52,5 +54,25 @@ impl FlowMarks {
     /// Records that the flow has another backend than its hash selects.
     pub fn set_moved(&mut self) {
         self.0 |= Self::MOVED;
+    }
+
+    /// Returns whether another node may have seen the end of the flow.
+    pub fn is_inherited(self) -> bool {
+        self.0 & Self::INHERITED != 0
+    }
+
+    /// Records that another node forwards the flow.
+    pub(super) fn set_inherited(&mut self) {
+        self.0 |= Self::INHERITED;
+    }
+
+    /// Returns whether a former owner has reported the end of the flow.
+    pub fn is_end_reported(self) -> bool {
+        self.0 & Self::END_REPORTED != 0
+    }
+
+    /// Records that a former owner has reported the end of the flow.
+    pub fn set_end_reported(&mut self) {
+        self.0 |= Self::END_REPORTED | Self::INHERITED;
     }
 }

@@ -268,6 +268,10 @@ pub trait FlowSynchronisation: Send + Sync {
     /// lease, it keeps its own flows of that group.
     fn import_flow_updates(&self, updates: Vec<FlowUpdate>, sync_round: u32) -> Option<FlowImportCounts>;
 
+    /// Checks within the next minute whether the silent connections of `groups` that came from other nodes
+    /// still exist.
+    fn probe_inherited_flows(&self, groups: Vec<u32>) -> Option<()>;
+
     /// Removes stale flows: the flows of `groups` that the peer did not send in the synchronisation
     /// round `sync_round`. Groups whose lease this node holds are skipped. The scan starts at table
     /// position `from`. The inner `Option` is the position to continue from, or `None` at the end.

@@ -43,6 +43,7 @@ mod grpc;
 mod health;
 mod health_check_responses;
 mod import;
+mod inherited_flows;
 mod input_limits;
 mod interface;
 mod kernel;

@@ -8,6 +8,7 @@
 //! The thread has its own socket and runs at normal priority, so a flood of connections cannot
 //! delay heartbeats.
 
+mod lost_reports;
 mod shared;
 mod thread;
 

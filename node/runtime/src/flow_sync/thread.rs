@@ -27,6 +27,7 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use tokio::sync::watch;
 
+use super::lost_reports::LostReportDetector;
 use super::shared::{FlowSyncSharedState, FlowSyncWaitRequest, flow_sync_address};
 
 /// The size of the receive buffer, and therefore of the largest datagram.
@@ -59,6 +60,7 @@ pub(super) struct FlowSyncWorker {
     /// The group of each service, by service ID.
     group_by_service: HashMap<u32, GroupId>,
     owned_groups: Vec<GroupOwnership>,
+    lost_reports: LostReportDetector,
     /// The received changes that wait for the end of a grace period, each with its sender's groups.
     deferred_changes: VecDeque<(Vec<GroupOwnership>, ReceivedFlowChanges)>,
     deferred_change_count: usize,
@@ -95,6 +97,7 @@ impl FlowSyncWorker {
             peer_addresses: BTreeMap::new(),
             group_by_service: HashMap::new(),
             owned_groups: Vec::new(),
+            lost_reports: LostReportDetector::default(),
             deferred_changes: VecDeque::new(),
             deferred_change_count: 0,
             requests_awaiting_standby_acks: Vec::new(),
@@ -140,10 +143,13 @@ impl FlowSyncWorker {
             !past
         });
         let peers = self.flow_sync_state_machine.peer_statuses(now);
-        store_node_ids(
-            &self.shared_state.synced_standbys,
-            peers.iter().filter(|p| p.caught_up).map(|p| p.node),
-        );
+        let synchronised: Vec<NodeId> = peers.iter().filter(|p| p.caught_up).map(|p| p.node).collect();
+        store_node_ids(&self.shared_state.synced_standbys, synchronised.iter().copied());
+        let affected = self.lost_reports.affected_groups(&self.owned_groups, synchronised);
+        if !affected.is_empty() {
+            // The request stays queued if the engine is too busy to confirm it.
+            lane.probe_inherited_flows(affected);
+        }
         store_node_ids(
             &self.shared_state.peers_with_all_flows_received,
             self.flow_sync_state_machine.fully_synced_source_peers(),
@@ -179,6 +185,8 @@ impl FlowSyncWorker {
         lane.updates().set_may_omit_short_flows(!peers.any(is_too_old));
         self.group_by_service = view.state.services_for_data_path().map(|s| (s.id.0, s.group)).collect();
         let active = view.state.groups.iter().filter(|g| g.config.all_active);
+        self.lost_reports.active_active_groups = active.clone().map(|g| g.id).collect();
+        self.lost_reports.retain_groups(|group| view.state.group(group).is_some());
         self.flow_sync_state_machine.set_active_active_groups(active.map(|g| g.id));
     }
 

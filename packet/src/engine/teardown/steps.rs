@@ -25,7 +25,7 @@ use crate::wire::tcp::Flags;
 use crate::wire::{DissectedFrame, ParsedIpHeaders, bytes, tcp};
 
 impl Pipeline {
-    /// Begins to close a bounded number of connections to dead backends, and repeats the attempts
+    /// Begins to close a bounded number of connections to dead backends, and sends the probes
     /// that are due.
     pub(crate) fn close_dead_connections(&mut self, cx: &FrameContext<'_>) {
         let closer = &mut self.connection_closer;
@@ -49,6 +49,7 @@ impl Pipeline {
             let Some((id, teardown)) = self.connection_closer.pop_due_teardown(cx.now) else { break };
             self.continue_teardown(cx, id, teardown);
         }
+        self.continue_probes(cx);
     }
 
     /// Begins to close connections to dead backends, scanning the flow table from slot `from`.

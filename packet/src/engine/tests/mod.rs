@@ -11,6 +11,7 @@ mod fixture;
 mod flow_sync;
 mod fragments;
 mod icmp;
+mod inherited;
 mod limits;
 mod mock_ebpf;
 mod modes;

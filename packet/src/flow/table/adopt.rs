@@ -134,7 +134,9 @@ impl FlowTable {
     /// # Panics
     /// The flow has been removed.
     pub fn set_received_in_sync_round(&mut self, id: FlowId, sync_round: u32) {
-        self.entries.get_mut(id.0).received_in_sync_round = sync_round;
+        let flow = self.entries.get_mut(id.0);
+        flow.received_in_sync_round = sync_round;
+        flow.marks.set_inherited();
     }
 
     /// Records that the flow is still active on another node, as reported in the synchronisation
@@ -143,8 +145,8 @@ impl FlowTable {
     /// # Panics
     /// The flow has been removed.
     pub fn refresh_flow_from_peer(&mut self, id: FlowId, sync_round: u32, now: BootTime) {
+        self.set_received_in_sync_round(id, sync_round);
         let flow = self.entries.get_mut(id.0);
-        flow.received_in_sync_round = sync_round;
         flow.last_seen = flow.last_seen.max(now);
     }
 

@@ -188,6 +188,10 @@ pub const MAX_CLOSED_PORT_TICKS: u16 = 60;
 pub const QUICK_RESPONSE_NS: i64 = 400000000;
 pub const MAX_EVENT_COUNTERS: usize = 16;
 pub const MAX_DROP_COUNTERS: usize = 48;
+/// The sequence number of the SYN with which the engine probes an inherited connection. Only the bits in
+/// the mask are fixed.
+pub const PROBE_SEQUENCE_NUMBER: u32 = 0x6b6d696e;
+pub const PROBE_SEQUENCE_MASK: u32 = 0x7fffffff;
 pub const MAX_PUNT_COUNTERS: usize = 32;
 const _: () = assert!(Event::ALL.len() <= MAX_EVENT_COUNTERS && Reason::ALL.len() <= MAX_DROP_COUNTERS);
 pub const VIP_CELLS_PER_BLOCK_LOG2: u32 = 10;

@@ -22,6 +22,8 @@ pub enum FlowSyncRequest {
     /// Removes the flows of these VIP groups unless they are marked with the given synchronisation
     /// round. The scan starts at the given position in the flow table.
     RemoveStaleFlows(Arc<[u32]>, u32, usize, Sender<Option<usize>>),
+    /// Starts the probes of the silent connections that these VIP groups have inherited.
+    ProbeInheritedFlows(Vec<u32>, Sender<()>),
     /// Lists the persistence entries of these services, starting at the given position in their table.
     ListStickyClients(Arc<[u32]>, usize, Sender<(Vec<StickyClient>, Option<usize>)>),
     /// Assigns clients to backends.
@@ -47,6 +49,10 @@ impl FlowSyncRequest {
             }
             FlowSyncRequest::AssignStickyClients(clients, answer) => {
                 clients.iter().for_each(|client| engine.assign_sticky_client(client, now));
+                let _ = answer.send(());
+            }
+            FlowSyncRequest::ProbeInheritedFlows(groups, answer) => {
+                engine.probe_inherited_flows(&groups, now);
                 let _ = answer.send(());
             }
             FlowSyncRequest::ListMovedFlows(answer) => {

@@ -707,6 +707,12 @@ impl FlowSynchronisation for AfPacketDataPath {
         })
     }
 
+    fn probe_inherited_flows(&self, groups: Vec<u32>) -> Option<()> {
+        self.query_engine(|answer| {
+            EngineCommand::FlowSync(FlowSyncRequest::ProbeInheritedFlows(groups, answer))
+        })
+    }
+
     fn remove_stale_flows(&self, groups: Arc<[u32]>, sync_round: u32, from: usize) -> Option<Option<usize>> {
         self.query_engine(|answer| {
             EngineCommand::FlowSync(FlowSyncRequest::RemoveStaleFlows(groups, sync_round, from, answer))

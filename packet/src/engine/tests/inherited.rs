@@ -1,0 +1,130 @@
+//! The probes of the connections that a new owner has inherited.
+
+use std::net::SocketAddr;
+
+use etherparse::{SlicedPacket, TransportSlice};
+
+use super::flow_sync::{fail_over, full_sync, open_flow, owner_and_standby};
+use super::*;
+use crate::engine::Port;
+use crate::plan::*;
+
+const RST_ACK: u8 = 0x14;
+
+/// The source, the destination, the flags and the sequence number of a generated segment.
+type Segment = (SocketAddr, SocketAddr, u8, u32);
+
+fn take_segments(node: &mut TestNode) -> Vec<Segment> {
+    let parse = |bytes: &[u8]| {
+        let ParsedFrame { src, dst, .. } = ParsedFrame::parse(bytes);
+        let Some(TransportSlice::Tcp(tcp)) = SlicedPacket::from_ethernet(bytes).unwrap().transport else {
+            panic!()
+        };
+        (src, dst, tcp.slice()[13], tcp.sequence_number())
+    };
+    std::iter::from_fn(|| node.engine.poll_generated_frame()).map(|frame| parse(&frame.bytes)).collect()
+}
+
+fn run_for_ms(node: &mut TestNode, ms: u64) -> Vec<Segment> {
+    let (end, mut segments) = (node.now.0 + ms * 1_000_000, Vec::new());
+    while let Some(due) = node.engine.next_teardown_deadline().filter(|due| due.0 < end) {
+        node.now = node.now.max(due);
+        node.engine.close_dead_connections(node.now, &node.next_hops);
+        segments.extend(take_segments(node));
+    }
+    node.now.0 = end;
+    node.advance_seconds(0);
+    segments
+}
+
+/// Returns the former owner, its outbox, and a new owner with connections from the client ports 2000 upwards.
+fn after_takeover(mode: Mode, connections: u16) -> (TestNode, MockOutbox, TestNode) {
+    let service = ServicePlan { track_tcp: true, ..service_plan(mode, false, Protocol::Tcp, 1) };
+    let (mut owner, outbox, mut standby) = owner_and_standby(vec![service]);
+    for port in 2000..2000 + connections {
+        open_flow(&mut owner, port, mode);
+    }
+    full_sync(&owner, &mut standby, 1);
+    fail_over(&mut owner, &mut standby);
+    standby.engine.probe_inherited_flows(&[GROUP_ID], standby.now);
+    (owner, outbox, standby)
+}
+
+fn answer(node: &mut TestNode, (src, dst, _, seq): Segment, flags: u8) -> FrameOutcome {
+    let builder = etherparse::PacketBuilder::ethernet2(ROUTER_MAC, INSIDE_MAC);
+    let (SocketAddr::V4(from), SocketAddr::V4(to)) = (dst, src) else { panic!() };
+    let tcp = builder
+        .ipv4(from.ip().octets(), to.ip().octets(), 64)
+        .tcp(from.port(), to.port(), 0, 1000)
+        .ack(seq + 1);
+    let tcp = match flags {
+        SYN_ACK => tcp.syn(),
+        RST_ACK => tcp.rst(),
+        _ => tcp,
+    };
+    let mut frame = Vec::new();
+    tcp.write(&mut frame, &[]).unwrap();
+    node.send_on_port(&frame, Port::INSIDE)
+}
+
+fn send_from_client(node: &mut TestNode, port: u16, flags: u8) {
+    node.send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(flags).build()).expect_sent();
+}
+
+fn open_flows(node: &TestNode) -> u64 {
+    node.counters().backends[0].active_flows
+}
+
+#[test]
+fn only_a_syn_ack_ends_an_inherited_flow() {
+    for mode in [Mode::Nat, Mode::NatTransparent] {
+        let (_, _, mut node) = after_takeover(mode, 4);
+        let probes = run_for_ms(&mut node, 4000);
+        assert_eq!(probes.iter().map(|probe| probe.2).collect::<Vec<_>>(), [SYN; 4], "{mode:?}");
+        answer(&mut node, probes[0], ACK).expect_sent();
+        assert_eq!(answer(&mut node, probes[1], RST_ACK), FrameOutcome::Dropped("probe_refused"));
+        answer(&mut node, probes[2], SYN_ACK).expect_sent();
+        let (src, dst, _, seq) = probes[2];
+        assert_eq!(
+            (take_segments(&mut node), open_flows(&node)),
+            (vec![(src, dst, RST, seq + 1)], 3),
+            "{mode:?}"
+        );
+
+        let later = run_for_ms(&mut node, 55_000);
+        assert_eq!((later.len(), later[0].3, later[3].3), (6, seq ^ 1 << 31, seq), "{mode:?}");
+        assert_eq!((run_for_ms(&mut node, 600_000), node.counters().flows), (vec![], 3), "{mode:?}");
+    }
+}
+
+#[test]
+fn connection_behind_a_syn_proxy_stays_because_its_client_answers() {
+    let (_, _, mut node) = after_takeover(Mode::Nat, 1);
+    let probes = run_for_ms(&mut node, 4000);
+    answer(&mut node, probes[0], SYN_ACK).expect_sent();
+    send_from_client(&mut node, 2000, ACK);
+    run_for_ms(&mut node, 600_000);
+    assert_eq!(open_flows(&node), 1);
+}
+
+#[test]
+fn busy_and_new_connections_are_not_probed_unless_the_former_owner_saw_their_end() {
+    let (mut former, outbox, mut node) = after_takeover(Mode::Dsr, 3);
+    former.set_lease(false, true);
+    outbox.take();
+    send_from_client(&mut former, 2001, RST);
+    node.engine.apply_flow_updates_from_peer(&outbox.take(), 1, node.now);
+    open_flow(&mut node, 3000, Mode::Dsr);
+    run_for_ms(&mut node, 2500);
+    [2000, 2001].into_iter().for_each(|port| send_from_client(&mut node, port, ACK));
+    let probed: Vec<u16> = run_for_ms(&mut node, 1000).iter().map(|probe| probe.0.port()).collect();
+    assert_eq!(probed, [2001, 2002]);
+}
+
+#[test]
+fn probes_are_paced_and_need_the_ownership() {
+    let (_, _, mut node) = after_takeover(Mode::Nat, 5000);
+    assert_eq!(run_for_ms(&mut node, 3100).len(), 1000);
+    node.set_lease(false, true);
+    assert_eq!(run_for_ms(&mut node, 100_000), []);
+}
