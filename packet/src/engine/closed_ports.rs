@@ -7,7 +7,11 @@
 //! All combinations of backend and SNAT address share one table, each from its own offset on. A port can
 //! therefore appear marked although it is free, but never the reverse. The eBPF program reads the same
 //! table (`packet/bpf/snat.h`).
+//!
+//! A mark does not say whose it is, so a list of the recent reports lets this node pass them on to a node that
+//! starts later.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -37,8 +41,30 @@ impl ClosedPortMemory for Vec<AtomicU64> {
     }
 }
 
+/// The list of reports takes at most 16 MiB, which covers 17,000 connections a second. Beyond that, it loses the
+/// oldest ports.
+const MAX_LISTED_PORTS: usize = 1 << 20;
+/// Old reports are removed for each new one, more than one so that the list shrinks after a burst.
+const REMOVALS_PER_LISTED_PORT: usize = 2;
+
+/// A reported port, in a form that other nodes understand. Without padding, its time fits into the same 16 bytes.
+#[derive(Clone, Copy, Debug)]
+#[repr(C, packed(2))]
+pub(super) struct ListedPort {
+    pub(super) service: u32,
+    pub(super) backend: u32,
+    pub(super) service_port: u16,
+    /// The position of the SNAT address in the service's list.
+    pub(super) snat_index: u16,
+    pub(super) snat_port: u16,
+}
+
 #[derive(Default)]
 pub(crate) struct ClosedPorts {
+    /// The recent reports with the lower bits of their time in ticks, oldest first.
+    listed: VecDeque<(ListedPort, u16)>,
+    /// The number of reports that have left the list.
+    unlisted_count: usize,
     /// The memory is allocated for the first mark.
     memory: Option<Box<dyn ClosedPortMemory>>,
     /// The time at which the last mark expires.
@@ -67,6 +93,30 @@ impl ClosedPorts {
             memory.set_in_use(true);
         }
         self.in_use_until = self.in_use_until.max(Some(BootTime(end << CLOSED_PORT_TIME_SHIFT)));
+    }
+
+    /// Adds a port that has just been marked to the list.
+    pub(super) fn list(&mut self, port: ListedPort, now: BootTime) {
+        let tick = ticks(now) as u16;
+        for _ in 0..REMOVALS_PER_LISTED_PORT {
+            let is_full = self.listed.len() >= MAX_LISTED_PORTS;
+            let old =
+                self.listed.pop_front_if(|(_, at)| is_full || tick.wrapping_sub(*at) > MAX_CLOSED_PORT_TICKS);
+            self.unlisted_count += usize::from(old.is_some());
+        }
+        self.listed.push_back((port, tick));
+    }
+
+    /// Returns up to `count` listed ports from the position `from` on, and the next position unless the list
+    /// ends there. A port keeps its position when older ones leave the list.
+    pub(super) fn listed_ports(
+        &self,
+        from: usize,
+        count: usize,
+    ) -> (impl Iterator<Item = ListedPort>, Option<usize>) {
+        let start = from.saturating_sub(self.unlisted_count).min(self.listed.len());
+        let next = (start + count < self.listed.len()).then_some(self.unlisted_count + start + count);
+        (self.listed.range(start..).take(count).map(|(port, _)| *port), next)
     }
 
     /// Returns for how many more ticks of about a second a port is marked, or `None` if it is not.
@@ -101,6 +151,7 @@ impl ClosedPorts {
             && let Some(memory) = &self.memory
         {
             memory.set_in_use(false);
+            self.unlisted_count += std::mem::take(&mut self.listed).len();
         }
     }
 }

@@ -24,6 +24,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::closed_ports::ListedPort;
 use super::config::MAX_FLOWS;
 use super::counters::EngineCounters;
 use super::flow_tracker::FlowTracker;
@@ -47,6 +48,8 @@ pub const MAX_FLOW_SLOTS_PER_SCAN: usize = 1000;
 /// at this cursor value. The receiving node derives persistence entries from the flows. The real
 /// entries are sent last so that they override the derived ones.
 const PERSISTENCE_TABLE_SCAN_START: usize = MAX_FLOWS;
+/// The ports that former owners have reported follow from this cursor value on.
+const CLOSED_PORT_SCAN_START: usize = 2 * MAX_FLOWS;
 
 /// The number of updates whose table entries are loaded into the CPU cache together.
 const UPDATES_PER_PREFETCH: usize = 32;
@@ -65,6 +68,11 @@ pub(crate) fn export_flows(
     from: usize,
     into: &mut Vec<FlowUpdate>,
 ) -> Option<usize> {
+    if let Some(from) = from.checked_sub(CLOSED_PORT_SCAN_START) {
+        let (ports, next) = flows.closed_ports.listed_ports(from, MAX_FLOW_SLOTS_PER_SCAN);
+        into.extend(ports.filter_map(|port| export_closed_port(flows, tables, groups, port)));
+        return next.map(|next| CLOSED_PORT_SCAN_START + next);
+    }
     if let Some(from) = from.checked_sub(PERSISTENCE_TABLE_SCAN_START) {
         let to = from + MAX_FLOW_SLOTS_PER_SCAN;
         let records = flows.persistence.sync_records(from, to).filter(|record| {
@@ -73,7 +81,8 @@ pub(crate) fn export_flows(
             service.is_some_and(|service| service.persistence.is_some() && groups.contains(&service.group_id))
         });
         into.extend(records.map(FlowUpdate::Tracked));
-        return (to < flows.persistence.allocated_entry_count()).then_some(PERSISTENCE_TABLE_SCAN_START + to);
+        let is_done = to >= flows.persistence.allocated_entry_count();
+        return Some(if is_done { CLOSED_PORT_SCAN_START } else { PERSISTENCE_TABLE_SCAN_START + to });
     }
     let to = from + MAX_FLOW_SLOTS_PER_SCAN;
     // A backend may still have a closed connection in TIME_WAIT, so the peer must avoid its SNAT port.
@@ -90,10 +99,23 @@ pub(crate) fn export_flows(
             false => FlowUpdate::for_ended_flow(states, &flow),
         }
     }));
-    if to < flows.flow_table.allocated_slot_count() {
-        return Some(to);
-    }
-    (flows.persistence.allocated_entry_count() > 0).then_some(PERSISTENCE_TABLE_SCAN_START)
+    Some(if to < flows.flow_table.allocated_slot_count() { to } else { PERSISTENCE_TABLE_SCAN_START })
+}
+
+/// Returns the report of a closed port, unless this node has reused the port. The receiver would end that flow.
+fn export_closed_port(
+    flows: &FlowTracker,
+    tables: &ForwardingTables,
+    groups: &[u32],
+    port: ListedPort,
+) -> Option<FlowUpdate> {
+    let ListedPort { service: id, backend, service_port, snat_index, snat_port } = port;
+    let service = &tables.services()[usize::from(tables.service_index(id)?)];
+    let snat_endpoint = SocketAddr::new(*service.snat_addresses.get(usize::from(snat_index))?, snat_port);
+    let key = current_backend_key(service, backend, service_port, snat_endpoint)?;
+    (groups.contains(&service.group_id) && flows.flow_table.find_by_backend_key(&key).is_none()).then_some(
+        FlowUpdate::RemovedByBinding(FlowSnatBinding { service: id, service_port, backend, snat_endpoint }),
+    )
 }
 
 /// See [`Engine::sync_half_open_flows`](super::Engine::sync_half_open_flows).
@@ -404,6 +426,12 @@ impl SyncedFlowImporter<'_> {
             (None, Some(key)) if service.protocol == Protocol::Tcp => {
                 let ebpf = self.flows.ebpf_flow_cache.as_deref();
                 self.flows.closed_ports.mark(&key, service.idle_timeout, now, ebpf);
+                if let Some(at) = service.snat_addresses.iter().position(|snat| *snat == key.snat_address) {
+                    let (snat_index, snat_port) = (at as u16, key.snat_port);
+                    let port =
+                        ListedPort { service: service.id, backend, service_port, snat_index, snat_port };
+                    self.flows.closed_ports.list(port, now);
+                }
             }
             (None, _) => {}
         }

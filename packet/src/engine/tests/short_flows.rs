@@ -80,6 +80,39 @@ fn standby_that_starts_later_learns_the_ports_of_closed_connections() {
 }
 
 #[test]
+fn node_that_starts_after_a_failover_learns_the_ports_of_the_former_owner() {
+    let (mut first, outbox, mut second) = nat_pair();
+    let closed: HashSet<SocketAddr> = (2000..10_000).map(|port| open_and_close(&mut first, port)).collect();
+    second.engine.apply_flow_updates_from_peer(&outbox.take(), 1, second.now);
+    fail_over(&mut first, &mut second);
+    let (_, _, mut restarted) = nat_pair();
+    full_sync(&second, &mut restarted, 1);
+    fail_over(&mut second, &mut restarted);
+    let reused =
+        (30_000..31_000).filter(|port| closed.contains(&open_flow(&mut restarted, *port, Mode::Nat).1));
+    assert_eq!(reused.count(), 0);
+}
+
+#[test]
+fn reported_port_is_not_passed_on_once_it_is_reused_or_free() {
+    let (mut first, outbox, mut second) = nat_pair();
+    let reused = open_and_close(&mut first, 2000);
+    second.engine.apply_flow_updates_from_peer(&outbox.take(), 1, second.now);
+    second.advance_seconds(40);
+    open_and_close(&mut first, 2001);
+    second.engine.apply_flow_updates_from_peer(&outbox.take(), 1, second.now);
+    fail_over(&mut first, &mut second);
+    second.advance_seconds(25);
+    assert_eq!(open_flow(&mut second, 2000, Mode::Nat).1, reused);
+    let (_, _, mut restarted) = nat_pair();
+    // The open flow, and the port of the second connection.
+    assert_eq!(full_sync(&second, &mut restarted, 1).applied, 2);
+    assert_eq!(restarted.counters().backends[0].active_flows, 1);
+    second.advance_seconds(65);
+    assert_eq!(full_sync(&second, &mut restarted, 2).applied, 1);
+}
+
+#[test]
 fn open_and_half_closed_connections_are_synchronised_after_the_delay() {
     let (mut owner, outbox, mut standby) = nat_pair();
     let bindings = [4000, 4001].map(|port| open_flow(&mut owner, port, Mode::Nat).1);
