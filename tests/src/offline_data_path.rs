@@ -266,7 +266,7 @@ impl TestDataPath {
     /// Applies the pending flow events to the engine and returns their number.
     pub fn apply_flow_events(&mut self) -> usize {
         let Some((kernel, _, events)) = &mut self.ebpf_program else { return 0 };
-        let count = events.apply_events_to_engine(&mut self.engine, BootTime::now());
+        let count = events.apply_events_to_engine(&mut self.engine, usize::MAX, BootTime::now());
         self.auto_grows_flow_table.then(|| kernel.maps().grow_flow_table());
         count
     }
@@ -378,7 +378,7 @@ impl TestDataPath {
             let ran = kernel.test_run(frame, None, 1).unwrap();
             // Apply the flow events before the next frame, as the real data path does.
             if !self.defers_flow_events || ran.frame == frame {
-                events.apply_events_to_engine(&mut self.engine, BootTime::now());
+                events.apply_events_to_engine(&mut self.engine, usize::MAX, BootTime::now());
             }
             self.auto_grows_flow_table.then(|| kernel.maps().grow_flow_table());
             self.ebpf_frame_count += 1;

@@ -58,7 +58,7 @@ mod wire_size;
 mod young_flows;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use self::address::{AddressConflict, MAX_QUEUED_CONFLICTS, OwnedAddress};
 pub use self::api::{Engine, compile_forwarding_tables};

@@ -94,7 +94,7 @@ impl OneBackend {
         let frame = step.build(connection, SERVICE_MAC, ends);
         self.events.renew_cpu_flow_quotas(&mut self.engine, BootTime::now());
         let mut sent = self.program.test_run(&frame, None, 1).unwrap().frame;
-        self.events.apply_events_to_engine(&mut self.engine, BootTime::now());
+        self.events.apply_events_to_engine(&mut self.engine, usize::MAX, BootTime::now());
         if sent == frame {
             self.punted_frames += 1;
             let mut view = FrameMut::new(&mut sent);

@@ -309,7 +309,7 @@ impl Simulation {
         {
             self.flow_counts_may_differ_until_ns = now.0 + 3 * FLOW_ESTIMATE_WINDOW_NS;
         }
-        let learned = self.flow_events.apply_events_to_engine(&mut self.slow_path_engine, now);
+        let learned = self.flow_events.apply_events_to_engine(&mut self.slow_path_engine, usize::MAX, now);
         let tally = self.maps.total_counters();
         let moved = |now: &[u64], then: &[u64]| -> Vec<usize> {
             (0..now.len()).flat_map(|i| std::iter::repeat_n(i, (now[i] - then[i]) as usize)).collect()

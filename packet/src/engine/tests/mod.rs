@@ -7,7 +7,7 @@ mod arp_nd;
 mod backend_selection;
 mod conversations;
 mod exclusion;
-mod fixture;
+pub(crate) mod fixture;
 mod flow_sync;
 mod fragments;
 mod icmp;

@@ -407,11 +407,16 @@ impl EbpfFastPath for EbpfFastPathManager {
         }
     }
 
-    fn apply_flow_events(&mut self, engine: &mut Engine, now: BootTime) {
-        self.flow_events.apply_events_to_engine(engine, now);
+    fn apply_flow_events(&mut self, engine: &mut Engine, most: usize, now: BootTime) -> usize {
+        let applied = self.flow_events.apply_events_to_engine(engine, most, now);
         if self.flow_table_growth_status == FlowTableGrowthStatus::Idle {
             self.grow_flow_table(now);
         }
+        applied
+    }
+
+    fn oldest_flow_event_time(&mut self) -> Option<BootTime> {
+        self.flow_events.oldest_event_time()
     }
 
     fn max_sleep_duration(&mut self, now: BootTime) -> Option<Duration> {

@@ -58,9 +58,12 @@ pub trait EbpfFastPath: Send {
     /// Tells the eBPF program which backends the engine excludes.
     fn update_exclusions(&mut self, engine: &Engine);
 
-    /// Applies the eBPF program's pending flow events to the engine. It is called before each frame
-    /// and before flows are queried or removed, so it must be very cheap when there are no events.
-    fn apply_flow_events(&mut self, engine: &mut Engine, now: BootTime);
+    /// Applies up to `most` of the eBPF program's pending flow events to the engine, oldest first, and returns
+    /// their number. It is called before each batch of frames, so it must be cheap when there are no events.
+    fn apply_flow_events(&mut self, engine: &mut Engine, most: usize, now: BootTime) -> usize;
+
+    /// Returns the time of the oldest pending flow event.
+    fn oldest_flow_event_time(&mut self) -> Option<BootTime>;
 
     /// Called before the engine thread sleeps. Returns the maximum sleep time, or `None` if the
     /// next event will wake the thread through [`EbpfFastPath::wake_fd`].

@@ -387,6 +387,8 @@ fn build_engine_thread(
         duplicate_forwarding_filter: None,
         neighbour_queue: neighbour_queue::NeighbourQueue::default(),
         held_replies: HeldReplies::default(),
+        event_backlog: Default::default(),
+        received_slots: Vec::new(),
         half_open_scan_position: None,
         tx_batch: batch::TxBatch::default(),
         multicast_memberships: membership::MulticastMemberships::default(),

@@ -16,6 +16,7 @@
 //! | `kernel_datapath` | The interface to an eBPF fast path |
 //! | `lane` | [`AfPacketDataPath`] |
 //! | `command`, `run` | The engine thread and the commands that it accepts |
+//! | `event_backlog` | The limit on flow events, and the frames that wait for them |
 //! | `flow_sync` | Requests for flow synchronisation |
 //! | `held_replies` | Replies that wait for their flow in a handover |
 //! | `ring_growth` | The size of each receive ring |
@@ -30,6 +31,7 @@ mod announce;
 mod batch;
 pub(crate) mod check;
 mod command;
+mod event_backlog;
 mod filter;
 mod flow_sync;
 mod generated_frames;

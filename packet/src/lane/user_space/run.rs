@@ -1,6 +1,6 @@
 //! The engine thread, which owns the sockets and the engine and processes all frames.
 //!
-//! Each loop iteration first handles commands and kernel notifications, and then at most one batch
+//! Each loop iteration first handles some flow events, commands and kernel notifications, and then at most one batch
 //! of frames for each interface. For a batch it takes frames from the ring, lets the engine rewrite
 //! them in place, checks the leases again, sends the frames, and releases the slots. When there are
 //! no frames, the thread sleeps until a frame or a command arrives, the kernel's tables change, or
@@ -21,6 +21,7 @@ use super::announce::Announcements;
 use super::batch::{MAX_BATCH_FRAMES, PortSockets, TxBatch};
 use super::check;
 use super::command::{EngineCommand, EngineThreadSharedState};
+use super::event_backlog::EventBacklog;
 use super::filter::SocketFilterSpec;
 use super::flow_sync::FlowSyncRequest;
 use super::held_replies::HeldReplies;
@@ -28,7 +29,7 @@ use super::kernel_datapath::EbpfFastPath;
 use super::membership::MulticastMemberships;
 use super::neighbour_queue::{NeighbourQueue, QueuedFrame};
 use super::next_hops::NextHopResolver;
-use super::ring::SlotSize;
+use super::ring::{RingSlot, SlotSize};
 use super::ring_growth::{self, RingGrowth};
 use super::socket::{PacketSocket, SocketInterface};
 use super::stack_guard::DuplicateForwardingFilter;
@@ -55,6 +56,9 @@ pub const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// The additional time that an installation of forwarding tables may take before the thread counts as
 /// stuck. Every balancer installs the same tables at the same time, so a failover would not help.
 const TABLE_INSTALL_ALLOWANCE: Duration = Duration::from_secs(20);
+/// The events that are applied before and after an installation. The CPUs' quotas keep the events of new flows
+/// below this number.
+const MAX_EVENTS_PER_TABLE_INSTALL: usize = 1 << 16;
 /// Minimum interval between two warnings about I/O errors.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between attempts to reopen a socket or to reattach the eBPF program.
@@ -96,6 +100,9 @@ pub struct EngineThread {
     pub(super) duplicate_forwarding_filter: Option<DuplicateForwardingFilter>,
     pub(super) neighbour_queue: NeighbourQueue,
     pub(super) held_replies: HeldReplies,
+    pub(super) event_backlog: EventBacklog,
+    /// The buffer for the slots of one batch.
+    pub(super) received_slots: Vec<RingSlot>,
     /// The position in the flow table while its half-open flows are being sent to other nodes.
     pub(super) half_open_scan_position: Option<usize>,
     pub(super) tx_batch: TxBatch,
@@ -145,6 +152,7 @@ impl EngineThread {
             }
             frames += self.receive_from_host();
             if frames == 0
+                && !self.event_backlog.has_work()
                 && self.half_open_scan_position.is_none()
                 && !self.multicast_memberships.has_pending_changes()
             {
@@ -156,8 +164,10 @@ impl EngineThread {
     /// Handles everything except received frames: commands, kernel changes, timers and
     /// announcements.
     fn run_maintenance(&mut self, now: BootTime) {
-        self.apply_flow_events(now);
-        while let Ok(command) = self.commands.try_recv() {
+        self.work_off_backlog(now);
+        // A command that arrives meanwhile signals `wake_fd`, and waits for the next iteration.
+        for _ in 0..self.commands.len() {
+            let Ok(command) = self.commands.try_recv() else { break };
             self.execute_command(command, now);
         }
         self.announcements.start_announcing_requested_vip_groups(&self.shared_state, now);
@@ -202,13 +212,6 @@ impl EngineThread {
             .is_some_and(|filter| filter.is_outdated(&self.engine, now))
         {
             self.update_duplicate_forwarding_filter();
-        }
-    }
-
-    /// Applies the eBPF program's pending flow events to the engine.
-    fn apply_flow_events(&mut self, now: BootTime) {
-        if let Some(fast_path) = &mut self.fast_path {
-            fast_path.apply_flow_events(&mut self.engine, now);
         }
     }
 
@@ -297,11 +300,13 @@ impl EngineThread {
         let before = Arc::clone(self.engine.forwarding_tables());
         // Apply the eBPF program's pending flow events first. The events identify services and
         // backends by number, and a later forwarding plan may reassign those numbers.
-        self.apply_flow_events(now);
+        if let Some(fast_path) = &mut self.fast_path {
+            fast_path.apply_flow_events(&mut self.engine, MAX_EVENTS_PER_TABLE_INSTALL, now);
+        }
         self.swap_forwarding_tables(tables, now);
         if let Some(fast_path) = &mut self.fast_path {
             let installed = fast_path.install_forwarding_tables(&self.engine, &self.next_hops);
-            fast_path.apply_flow_events(&mut self.engine, now);
+            fast_path.apply_flow_events(&mut self.engine, MAX_EVENTS_PER_TABLE_INSTALL, now);
             if let Err(e) = installed {
                 self.swap_forwarding_tables(before, now);
                 return Err(e);
@@ -481,12 +486,13 @@ impl EngineThread {
 
     /// Processes at most one batch of frames from an interface, and returns their number.
     pub(super) fn receive_batch(&mut self, port: Port) -> usize {
-        let mut taken = 0;
-        let now = BootTime::now();
-        while taken < MAX_BATCH_FRAMES {
-            let Some(socket) = &mut self.sockets[port.index()] else { return 0 };
-            let Some(slot) = socket.ring().take_frame() else { break };
-            taken += 1;
+        let Some(socket) = &mut self.sockets[port.index()] else { return 0 };
+        let mut slots = std::mem::take(&mut self.received_slots);
+        slots.extend(std::iter::from_fn(|| socket.ring().take_frame()).take(MAX_BATCH_FRAMES));
+        let (taken, now) = (slots.len(), BootTime::now());
+        let must_wait = taken > 0 && self.must_frames_wait(now);
+        for slot in slots.drain(..) {
+            let Some(socket) = &mut self.sockets[port.index()] else { break };
             // Tagged frames belong to another network. The filter rejects them, but some may have
             // arrived before it was attached.
             if slot.vlan.is_some_and(|tci| tci & 0x0fff != 0) {
@@ -496,12 +502,10 @@ impl EngineThread {
                 self.stats.truncated_frames += 1;
                 continue;
             }
-            // The engine must see every flow event that the eBPF program produced before it passed
-            // this frame to user space.
-            if let Some(fast_path) = &mut self.fast_path {
-                fast_path.apply_flow_events(&mut self.engine, now);
-            }
             let (head, bytes) = socket.ring().header_and_frame_mut(&slot);
+            if must_wait && self.event_backlog.defer(port, head, bytes, now) {
+                continue;
+            }
             let Some(offload) = virtio_net::decode_vnet_header(head) else {
                 self.engine.count_drop(Reason::BadOffload);
                 continue;
@@ -539,6 +543,7 @@ impl EngineThread {
                 Verdict::NotOurs | Verdict::Drop(_) => {}
             }
         }
+        self.received_slots = slots;
         if taken > 0 {
             self.flush_batch();
             if let Some(socket) = &mut self.sockets[port.index()] {
@@ -624,7 +629,6 @@ impl EngineThread {
                 }
                 _ => break,
             }
-            self.apply_flow_events(now);
             let (head, bytes) = buffer.header_and_frame_mut();
             if let Some((answer, lease_condition)) =
                 reject_local_transparent_client(self.engine.forwarding_tables(), bytes, reaches_proxy)
@@ -643,6 +647,10 @@ impl EngineThread {
             };
             let mut frame = FrameMut { bytes, offload };
             if self.tunnelled_check_sender.send_if_health_check(&self.shared_state.tunnelled_checks, &frame) {
+                continue;
+            }
+            let now = BootTime::now();
+            if self.must_frames_wait(now) && self.event_backlog.defer(Port::SERVICE, head, frame.bytes, now) {
                 continue;
             }
             let verdict = self.engine.process_frame(&mut frame, Port::SERVICE, now, &self.next_hops);
@@ -783,7 +791,10 @@ impl EngineThread {
             None => self.engine.counters(now),
         };
         let open: u64 = self.sockets.iter_mut().flatten().map(PacketSocket::ring_full_drops).sum();
-        counters.add_drops("ring_full", self.stats.rx_drops_of_closed_sockets + open);
+        counters.add_drops(
+            "ring_full",
+            self.stats.rx_drops_of_closed_sockets + open + self.event_backlog.dropped_frames,
+        );
         counters.add_drops("truncated", self.stats.truncated_frames);
         counters.events.push(("frames_sent", self.stats.sent_frames));
         counters.events.push(("announcements_sent", self.announcements.sent_count()));

@@ -90,6 +90,15 @@ impl EventRings {
         self.rings.iter().any(|ring| ring.written() != ring.read)
     }
 
+    /// Returns the timestamp of the oldest unread event.
+    pub(crate) fn oldest_timestamp(&mut self) -> Option<u64> {
+        let oldest = self.rings.iter_mut().filter_map(|ring| {
+            ring.look_for_events();
+            ring.next_timestamp(u64::MAX)
+        });
+        oldest.min()
+    }
+
     /// Passes up to `most` events to `each`, oldest first and together with their CPU. Returns their
     /// number. If it is below `most`, all events from before the call have been read.
     pub(crate) fn drain(&mut self, most: usize, mut each: impl FnMut(usize, &FlowEvent)) -> usize {

@@ -33,9 +33,6 @@ const FLOW_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const IDLE_TIME_BEFORE_THREAD_SLEEP: Duration = Duration::from_millis(5);
 /// Length of the interval over which each CPU's recent flows are counted.
 const NEW_FLOW_COUNTING_WINDOW: Duration = Duration::from_millis(100);
-/// The maximum number of flow events to process before the engine thread handles frames again. It equals
-/// the capacity of two large rings. The limit keeps a flood from starving frame processing.
-const MAX_FLOW_EVENTS_PER_BATCH: usize = 1 << 16;
 /// The number of flow events after which the CPUs' quotas for new flows are renewed, so that CPUs
 /// need not wait until the whole backlog is processed.
 const EVENTS_PER_CPU_QUOTA_RENEWAL: usize = 256;
@@ -98,21 +95,21 @@ impl FlowEventConsumer {
         }
     }
 
-    /// Applies all flow events to the engine and renews the CPUs' quotas for new flows. Returns the
-    /// number of events.
-    pub fn apply_events_to_engine(&mut self, engine: &mut Engine, now: BootTime) -> usize {
+    /// Applies up to `most` flow events to the engine and renews the CPUs' quotas for new flows. Returns the
+    /// number of events. If it is below `most`, all events from before the call have been applied.
+    pub fn apply_events_to_engine(&mut self, engine: &mut Engine, most: usize, now: BootTime) -> usize {
         let (mut event_count, mut batch) = (0, std::mem::take(&mut self.batch));
-        while event_count < MAX_FLOW_EVENTS_PER_BATCH {
+        while event_count < most {
             batch.clear();
-            let taken =
-                self.drain_events(EVENTS_PER_CPU_QUOTA_RENEWAL, |event| batch.push(decode_flow_event(event)));
+            let wanted = EVENTS_PER_CPU_QUOTA_RENEWAL.min(most - event_count);
+            let taken = self.drain_events(wanted, |event| batch.push(decode_flow_event(event)));
             if taken == 0 {
                 break;
             }
             engine.apply_flow_events(&batch, now);
             event_count += taken;
             self.renew_cpu_flow_quotas(engine, now);
-            if taken < EVENTS_PER_CPU_QUOTA_RENEWAL {
+            if taken < wanted {
                 break;
             }
         }
@@ -126,6 +123,11 @@ impl FlowEventConsumer {
             }
         }
         event_count
+    }
+
+    /// Returns the time of the oldest event that has not been applied.
+    pub(crate) fn oldest_event_time(&mut self) -> Option<BootTime> {
+        self.rings.oldest_timestamp().map(BootTime)
     }
 
     /// Passes up to `most` events to `each` and returns their number. The caller is responsible for
