@@ -26,7 +26,7 @@ use crate::drops::Reason;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lease::LeaseTable;
 use crate::neighbour::NextHopLookup;
-use crate::plan::ForwardingPlan;
+use crate::plan::{ForwardingPlan, Mode, Protocol};
 use crate::port::{Port, PortConfig};
 use crate::tables::{ForwardingTables, PlanError};
 use crate::time::BootTime;
@@ -42,6 +42,8 @@ pub struct Engine {
     pub(super) leases: Arc<LeaseTable>,
     pub(super) forwarding_tables: Arc<ForwardingTables>,
     pub(super) pipeline: Pipeline,
+    /// Whether other nodes need some flows that the eBPF program creates without a delay.
+    has_urgent_flow_events: bool,
 }
 
 /// Compiles a forwarding plan into lookup tables. This needs no engine, so it can run outside the
@@ -62,7 +64,12 @@ impl Engine {
     pub fn new(config: EngineConfig, leases: Arc<LeaseTable>) -> Engine {
         let mut pipeline = Pipeline::new(config);
         pipeline.invalidate_snat_cache();
-        Engine { leases, forwarding_tables: Arc::new(ForwardingTables::default()), pipeline }
+        Engine {
+            leases,
+            forwarding_tables: Arc::new(ForwardingTables::default()),
+            pipeline,
+            has_urgent_flow_events: false,
+        }
     }
 
     /// Compiles `plan` and activates it atomically. Services and backends that remain in the
@@ -87,6 +94,10 @@ impl Engine {
         self.pipeline.invalidate_snat_cache();
         self.pipeline.connection_closer.on_plan_change(&self.pipeline.flows, &tables, now);
         self.pipeline.tunnel_paths.on_plan_change(&tables);
+        self.has_urgent_flow_events = tables.services().iter().any(|service| {
+            service.mode == Mode::Nat
+                && (service.protocol == Protocol::Udp || service.may_deviate_from_maglev())
+        });
         self.forwarding_tables = tables;
     }
 
@@ -409,6 +420,14 @@ impl Engine {
     /// Applies flow events in their order. This is faster than applying them one at a time.
     pub fn apply_flow_events(&mut self, events: &[FlowEvent], now: BootTime) {
         self.flow_event_applier(now).apply_batch(events, now);
+    }
+
+    /// Returns whether flow events may wait for the next multiple of [`SYNC_STEP_NS`](super::SYNC_STEP_NS),
+    /// because other nodes would not get their flows any earlier.
+    pub fn may_delay_flow_events(&self, now: BootTime) -> bool {
+        !self.has_urgent_flow_events
+            && self.pipeline.flows.outbox.as_ref().is_none_or(|outbox| outbox.may_omit_short_flows())
+            && !self.forwarding_tables.groups().iter().any(|group| self.leases.is_in_handover(group.id, now))
     }
 
     /// Returns how many more flows the eBPF program may create. A new flow counts against this

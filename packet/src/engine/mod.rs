@@ -80,5 +80,6 @@ pub use self::snat_port::{
 };
 pub use self::syn_table::SynTableMemory;
 pub use self::traffic::OffloadedTraffic;
+pub(crate) use self::young_flows::SYNC_STEP_NS;
 pub use crate::port::{Port, PortConfig};
 pub use komainu_packet_types::{Admission, TRIAL_SHARE_DIVISOR};

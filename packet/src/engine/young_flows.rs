@@ -15,7 +15,8 @@ use crate::time::BootTime;
 /// that is older than 20 ms thus survives a failover.
 pub(super) const FIRST_SYNC_DELAY: Duration = Duration::from_millis(18);
 /// Deadlines are rounded down to a multiple of this, because each batch wakes several threads on both nodes.
-const DEADLINE_STEP_NS: u64 = 9_000_000;
+/// It is half of the delay, so a flow event that waits for the next multiple still meets its deadline.
+pub(crate) const SYNC_STEP_NS: u64 = 9_000_000;
 /// If fewer flows are due, younger ones are sent with them. This many fit into one datagram, whose headers
 /// would otherwise cost more than the flows.
 const MIN_FLOWS_PER_BATCH: usize = 40;
@@ -41,7 +42,7 @@ impl FlowTracker {
             && self.outbox.as_ref().is_some_and(|outbox| outbox.may_omit_short_flows());
         if may_wait {
             let deadline = flow.last_seen().plus(FIRST_SYNC_DELAY).0;
-            self.young_flows.0.push_back((BootTime(deadline - deadline % DEADLINE_STEP_NS), id));
+            self.young_flows.0.push_back((BootTime(deadline - deadline % SYNC_STEP_NS), id));
             self.flow_table.set_sync_status(id, SyncStatus::Delayed);
         }
         may_wait

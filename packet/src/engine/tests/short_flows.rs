@@ -186,6 +186,26 @@ fn flows_that_other_nodes_need_at_once_are_not_delayed() {
 }
 
 #[test]
+fn flow_events_may_wait_only_if_their_flows_are_delayed_anyway() {
+    let may_wait = |node: &TestNode| node.engine.may_delay_flow_events(node.now);
+    let (mut owner, ..) = nat_pair();
+    assert!(may_wait(&owner));
+    owner.leases.begin_handover(GROUP_ID, owner.now);
+    assert!(!may_wait(&owner));
+    owner.advance_seconds(6);
+    assert!(may_wait(&owner));
+    owner.engine.set_flow_outbox(Box::new(MockOutbox::default()));
+    assert!(!may_wait(&owner), "a peer of an earlier release");
+    let changes: [fn(&mut ServicePlan); 2] =
+        [|service| service.protocol = Protocol::Udp, |service| service.backends[0].weight = 0];
+    for change in changes {
+        let mut service = service_plan(Mode::Nat, false, Protocol::Tcp, 2);
+        change(&mut service);
+        assert!(!may_wait(&pair(service).0));
+    }
+}
+
+#[test]
 fn short_connection_without_a_snat_port_causes_no_update() {
     let mut service = service_plan(Mode::Dsr, false, Protocol::Tcp, 2);
     service.track_tcp = true;

@@ -419,8 +419,8 @@ impl EbpfFastPath for EbpfFastPathManager {
         self.flow_events.oldest_event_time()
     }
 
-    fn max_sleep_duration(&mut self, now: BootTime) -> Option<Duration> {
-        self.flow_events.max_sleep(now)
+    fn max_sleep_duration(&mut self, engine: &Engine, now: BootTime) -> Option<Duration> {
+        self.flow_events.max_sleep(engine, now)
     }
 
     fn wake_fd(&self) -> Option<BorrowedFd<'_>> {

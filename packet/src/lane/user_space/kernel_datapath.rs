@@ -67,7 +67,7 @@ pub trait EbpfFastPath: Send {
 
     /// Called before the engine thread sleeps. Returns the maximum sleep time, or `None` if the
     /// next event will wake the thread through [`EbpfFastPath::wake_fd`].
-    fn max_sleep_duration(&mut self, now: BootTime) -> Option<Duration>;
+    fn max_sleep_duration(&mut self, engine: &Engine, now: BootTime) -> Option<Duration>;
 
     /// Returns a descriptor that is readable when there are flow events, or `None` while the thread
     /// polls for them instead.

@@ -745,7 +745,7 @@ impl EngineThread {
         .flatten()
         .min()
         .map_or(MAX_SLEEP, |t| t.since(now).min(MAX_SLEEP));
-        let sleep_limit = self.fast_path.as_mut().and_then(|b| b.max_sleep_duration(now));
+        let sleep_limit = self.fast_path.as_mut().and_then(|b| b.max_sleep_duration(&self.engine, now));
         let deadline = sleep_limit.map_or(deadline, |most| most.min(deadline));
         let mut fds = Vec::with_capacity(4 + self.sockets.len());
         fds.push(PollFd::new(self.shared_state.wake_fd.as_fd(), PollFlags::POLLIN));

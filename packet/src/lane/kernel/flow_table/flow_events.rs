@@ -2,9 +2,10 @@
 //! each CPU's quota ("grant") for creating new flows.
 //!
 //! The program writes events into one ring per CPU, usually without waking the engine thread. While
-//! events are arriving, the thread polls every [`FLOW_EVENT_POLL_INTERVAL`], so a connection does
-//! not cost a context switch for each state change. After [`IDLE_TIME_BEFORE_THREAD_SLEEP`] without events, the
-//! thread requests a wake-up and sleeps.
+//! events are arriving, the thread polls, so a connection does not cost a context switch for each state
+//! change. At a few thousand connections a second, waking up still costs more than the events do. The
+//! thread therefore polls only when delayed flows are due anyway ([`SYNC_STEP_NS`]), unless the events are
+//! urgent or many. After some polls without events, it requests a wake-up and sleeps.
 //!
 //! A grant limits the total number of flows that a CPU has created since the program was loaded.
 //! The limit is the number of flows that the engine has received from that CPU, plus the CPU's
@@ -20,17 +21,21 @@ use std::time::Duration;
 use aya::maps::{MapData, RingBuf};
 
 use super::event_rings::EventRings;
-use crate::engine::{Engine, FlowEvent};
+use crate::engine::{Engine, FlowEvent, SYNC_STEP_NS};
 use crate::flow::FlowId;
 use crate::lane::kernel::abi;
 use crate::lane::kernel::maps::BpfMaps;
 use crate::time::BootTime;
 
-/// The interval at which the engine thread polls for flow events. When the eBPF program creates a
-/// flow, polling can delay the flow's synchronisation to other nodes by this much.
-const FLOW_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The interval at which the engine thread polls for urgent or many flow events. Polling can delay a new
+/// flow's synchronisation to other nodes by this much.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The time without flow events after which the engine thread stops polling and sleeps.
-const IDLE_TIME_BEFORE_THREAD_SLEEP: Duration = Duration::from_millis(5);
+const IDLE_TIME_AFTER_FAST_POLLS: Duration = Duration::from_millis(5);
+const IDLE_TIME_AFTER_SLOW_POLLS: Duration = Duration::from_nanos(SYNC_STEP_NS);
+/// This many events in one step fill half of a small ring, and cause fast polls for [`BUSY_DURATION`].
+const EVENTS_PER_BUSY_STEP: usize = abi::SMALL_EVENT_RING_LEN / 2;
+const BUSY_DURATION: Duration = Duration::from_secs(1);
 /// Length of the interval over which each CPU's recent flows are counted.
 const NEW_FLOW_COUNTING_WINDOW: Duration = Duration::from_millis(100);
 /// The number of flow events after which the CPUs' quotas for new flows are renewed, so that CPUs
@@ -61,6 +66,9 @@ pub struct FlowEventConsumer {
     recent_flows_per_cpu: Vec<u64>,
     window_started_at: BootTime,
     last_event_at: BootTime,
+    /// The number of events in the step of `last_event_at`.
+    events_in_step: usize,
+    busy_until: BootTime,
     /// Whether the next flow event wakes the engine thread.
     wakeup_armed: bool,
 }
@@ -91,6 +99,8 @@ impl FlowEventConsumer {
             recent_flows_per_cpu: vec![0; cpus],
             window_started_at: BootTime(0),
             last_event_at: BootTime(0),
+            events_in_step: 0,
+            busy_until: BootTime(0),
             wakeup_armed: false,
         }
     }
@@ -115,6 +125,11 @@ impl FlowEventConsumer {
         }
         self.batch = batch;
         if event_count > 0 {
+            let is_same_step = now.0 / SYNC_STEP_NS == self.last_event_at.0 / SYNC_STEP_NS;
+            self.events_in_step = event_count + if is_same_step { self.events_in_step } else { 0 };
+            if self.events_in_step >= EVENTS_PER_BUSY_STEP {
+                self.busy_until = now.plus(BUSY_DURATION);
+            }
             self.last_event_at = now;
             // The engine thread now polls for flow events, so the eBPF program no longer needs to
             // wake it.
@@ -171,9 +186,15 @@ impl FlowEventConsumer {
     }
 
     /// Returns how long the engine thread may sleep, or `None` if the next event will wake it.
-    pub(crate) fn max_sleep(&mut self, now: BootTime) -> Option<Duration> {
-        if now.since(self.last_event_at) < IDLE_TIME_BEFORE_THREAD_SLEEP {
-            return Some(FLOW_EVENT_POLL_INTERVAL);
+    pub(crate) fn max_sleep(&mut self, engine: &Engine, now: BootTime) -> Option<Duration> {
+        let idle_time = now.since(self.last_event_at);
+        if idle_time < IDLE_TIME_AFTER_SLOW_POLLS {
+            if now >= self.busy_until && engine.may_delay_flow_events(now) {
+                return Some(Duration::from_nanos(SYNC_STEP_NS - now.0 % SYNC_STEP_NS));
+            }
+            if idle_time < IDLE_TIME_AFTER_FAST_POLLS {
+                return Some(FAST_POLL_INTERVAL);
+            }
         }
         // Write the wake-up flag only when it changes. The eBPF program reads the flag's cache line
         // for every packet, so each write would cause cache misses.
