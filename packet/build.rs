@@ -40,6 +40,9 @@ fn compile_bpf_program(hook: &str, to: &Path) {
     let machine = env::var("CARGO_CFG_TARGET_ARCH").expect("cargo sets the target");
     command
         .args([format!("-I/usr/include/{machine}-linux-gnu"), format!("-I/usr/{machine}-linux-gnu/include")]);
+    if machine == "x86_64" {
+        command.arg("-DKOMAINU_LOADS_ARE_ORDERED");
+    }
     command.arg(format!("-DKOMAINU_{}", if hook == "tc" { "TC" } else { "XDP" }));
     command.arg("-I").arg(to.with_file_name("")).args(["-c", source, "-o"]).arg(to);
     match command.status() {

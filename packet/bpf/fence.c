@@ -188,10 +188,11 @@ INLINE int holds_lease(u32 group)
     if (!c)
         return 0;
     struct lease *l = &c->leases[group % LEASE_ARRAY_LEN];
-    if (READ_ONCE(l->group) != (u64)group + 1)
+    u64 holder = READ_ONCE(l->group);
+    if (holder != (u64)group + 1)
         return 0;
-    u64 until = READ_ONCE(l->answer_until);
-    return READ_ONCE(l->group) == (u64)group + 1 && boot_ns() < until;
+    u64 until = READ_AFTER(l->answer_until, holder);
+    return READ_AFTER(l->group, until) == (u64)group + 1 && boot_ns() < until;
 }
 
 INLINE const struct fence_settings *get_settings(void)

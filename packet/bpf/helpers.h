@@ -41,6 +41,21 @@ typedef __s64 s64;
  * used to keep a mask or bounds check that the verifier needs to see. */
 #define OPAQUE(x) asm volatile("" : "+r"(x))
 
+/* Returns 0, but only once `loaded` has been read. Adding it to an address orders a later load after
+ * that read. BPF has no load barrier, and on arm64 a branch does not order two loads. */
+INLINE u64 after_load(u64 loaded)
+{
+#ifdef KOMAINU_LOADS_ARE_ORDERED
+    loaded = 0;
+#else
+    asm volatile("%0 &= 0" : "+r"(loaded));
+#endif
+    return loaded;
+}
+
+/* Like READ_ONCE(), for a value that must not be older than `loaded`. */
+#define READ_AFTER(x, loaded) (*(const volatile __typeof__(x) *)((const u8 *)&(x) + after_load(loaded)))
+
 static void *(*const map_lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
 static void *(*const ring_reserve)(void *ring, u64 size, u64 flags) = (void *)BPF_FUNC_ringbuf_reserve;
 static void (*const ring_submit)(void *data, u64 flags) = (void *)BPF_FUNC_ringbuf_submit;

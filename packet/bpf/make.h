@@ -89,7 +89,7 @@ __attribute__((noinline)) u64 begin_flow(const struct packet *p, const struct vi
     struct backend *b = backend_at(c, backend);
     if (!p || !r || !c || !me || !b || !g || !has_grant(g, me))
         return 0;
-    u32 number = READ_ONCE(g->records[me->taken % MAX_RESERVED_RECORDS_PER_CPU]), at = 0;
+    u32 number = READ_AFTER(g->records[me->taken % MAX_RESERVED_RECORDS_PER_CPU], READ_ONCE(g->given)), at = 0;
     struct flow *f = flow_at(number);
     const u32 *snat = first_snat_candidate(!is_mapped(p->src), p, r, b, &at);
     if (!f || !snat)

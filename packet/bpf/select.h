@@ -24,11 +24,12 @@
 INLINE u64 lease_until(struct shared *c, u32 group, int answer)
 {
     struct lease *l = &c->leases[group % LEASE_ARRAY_LEN];
-    if (unlikely(READ_ONCE(l->group) != (u64)group + 1))
+    u64 holder = READ_ONCE(l->group);
+    if (unlikely(holder != (u64)group + 1))
         return 0;
-    u64 until = answer ? READ_ONCE(l->answer_until) : READ_ONCE(l->forward_until);
+    u64 until = answer ? READ_AFTER(l->answer_until, holder) : READ_AFTER(l->forward_until, holder);
     /* The lease cell may have been reassigned to another group since the first read. */
-    return READ_ONCE(l->group) == (u64)group + 1 ? until : 0;
+    return READ_AFTER(l->group, until) == (u64)group + 1 ? until : 0;
 }
 
 INLINE int is_leased(struct shared *c, struct cpu *me, u32 group, int answer)

@@ -93,9 +93,12 @@ INLINE u64 find_shortcut(struct shared *c, struct shortcut_key key, u64 now)
 {
     u64 lines = READ_ONCE(c->lines);
     struct shortcut_line *line = shortcut_line_for(lines, key.hash);
-    if (unlikely(!line || !is_shortcut_line_valid(READ_ONCE(line->until), lines, now)))
+    if (unlikely(!line))
         return 0;
-    u64 found = 0;
+    u64 until = READ_ONCE(line->until), found = 0;
+    if (unlikely(!is_shortcut_line_valid(until, lines, now)))
+        return 0;
+    line = (void *)line + after_load(until);
 #pragma unroll
     for (int i = 0; i < CACHE_ENTRIES_PER_LINE; i++) {
         u64 shortcut = READ_ONCE(line->shortcuts[i]);
