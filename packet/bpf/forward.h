@@ -303,12 +303,12 @@ INLINE int forward_tracked(context *ctx, int v6, struct shared *c, struct cpu *m
         if (f) {
             if (!(f->flags & FLOW_BOUND))
                 return punt(in, PUNT_FLOW);
-            if (unlikely(action) && !(action == ACTION_REOPEN ? reopen_flow(f, p, r, now) : apply_tcp_flags(f, p->flags, 0, now)))
+            if (unlikely(action) && !ALONE_ON_CPU(me, action == ACTION_REOPEN ? reopen_flow(f, p, r, now) : apply_tcp_flags(f, p->flags, 0, now)))
                 return punt(in, PUNT_NOTE);
             src.address = (const u32 *)f->snat;
             src.port = f->snat_port;
         } else {
-            struct flow *made = create_flow(p, r, number, now);
+            struct flow *made = ALONE_ON_CPU(me, create_flow(p, r, number, now));
             if (!made)
                 return punt(in, PUNT_NOTE);
             src.address = (const u32 *)made->snat;
@@ -365,7 +365,7 @@ INLINE int forward_reply(context *ctx, int v6, struct shared *c, struct cpu *me,
     struct size size = wire_size(ctx, p);
     if (unlikely(size.largest > port_of(c, out)->mtu))
         return punt(in, PUNT_TOO_BIG);
-    if (unlikely(changed) && !apply_tcp_flags(changed, p->flags, 1, now))
+    if (unlikely(changed) && !ALONE_ON_CPU(me, apply_tcp_flags(changed, p->flags, 1, now)))
         return punt(in, PUNT_NOTE);
 
     u64 own = port_of(c, out)->mac;
@@ -525,7 +525,7 @@ INLINE int forward_range_tracked(context *ctx, int v6, struct shared *c, struct 
     if (r->mode == MODE_NAT) {
         if (!(word & FLOW_BOUND))
             return punt(in, PUNT_FLOW);
-        if (changes && !apply_tcp_flags(f, p->flags, 0, now))
+        if (changes && !ALONE_ON_CPU(me, apply_tcp_flags(f, p->flags, 0, now)))
             return punt(in, PUNT_NOTE);
         src.address = (const u32 *)f->snat;
         src.port = f->snat_port;

@@ -13,6 +13,8 @@
  *   a lookup, which would evict other flows from the CPU caches.
  * - Space for the event is checked before a change is committed. If the ring is full, the flow stays
  *   unchanged and the packet is punted, so the engine never misses a change.
+ * - With PREEMPT_RT, Linux 6.18 and later can interleave two programs on one CPU. Only one of them
+ *   may use the CPU's grant and ring, and the other punts its packet.
  * - A flow's state, flags and SNAT port form one 32-bit word, which is changed by compare-and-swap.
  *   The word contains a version, by which the engine orders the events of different CPUs.
  */
@@ -26,6 +28,17 @@
 #define SNAT_PORT_PROBES 16
 /* Number of compare-and-swap attempts when other CPUs are changing the same flow. */
 #define STATE_CHANGE_ATTEMPTS 4
+
+/* Evaluates to the result of `change`, or to 0 if another program is changing a flow on this CPU. */
+#define ALONE_ON_CPU(me, change)                                                   \
+    ({                                                                             \
+        __typeof__(change) result_ = 0;                                            \
+        if (likely(!__sync_lock_test_and_set(&(me)->clock.is_changing_flow, 1))) { \
+            result_ = (change);                                                    \
+            WRITE_ONCE((me)->clock.is_changing_flow, 0);                           \
+        }                                                                          \
+        result_;                                                                   \
+    })
 
 /* Returns a flow's state word with the new state `progress` and an incremented version. */
 INLINE u32 next_state_word(u32 word, u32 progress)

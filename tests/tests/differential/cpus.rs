@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use komainu_packet::lane::kernel::abi::INITIAL_BACKEND_COUNTERS;
+use komainu_packet::lane::kernel::abi::{Clock, INITIAL_BACKEND_COUNTERS, Plain};
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 use komainu_packet::plan::{BackendPlan, Mode, Protocol};
 use komainu_tests::offline_data_path::{TestDataPath, healthy_backend};
@@ -46,4 +46,25 @@ fn cpu_that_comes_online_later_forwards_at_once_and_then_gets_the_fast_path() {
     maps.add_cpus(&maps.new_cpus()).unwrap();
     assert!(punted_frames_on(added) <= 3);
     assert!(maps.new_cpus().is_empty());
+}
+
+/// A real-time kernel can start a second program while the first one is about to take a record or an event.
+#[test]
+fn program_that_interrupts_a_flow_change_on_its_cpu_leaves_its_packet_to_the_engine() {
+    for hook in [Hook::Xdp, Hook::Tc] {
+        let program = LoadedEbpfProgram::load(hook, MapCapacities::default()).unwrap();
+        let maps = Arc::clone(program.maps());
+        let mut path = TestDataPath::with_program(Some(program), Mode::Nat, Protocol::Tcp, 1 << 20);
+        path.install_plan(&[healthy_backend(1)]);
+        path.connect(0);
+        let mut punted_frames = |is_changing_flow: u64, flow: u32| {
+            maps.overwrite_per_cpu_clock_caches(&Clock { is_changing_flow, ..Clock::zeroed() });
+            let before = path.punted_frames();
+            path.connect(flow);
+            path.punted_frames() - before
+        };
+        // Each segment of the handshake changes the flow.
+        assert_eq!([punted_frames(1, 1), punted_frames(0, 2)], [3, 0], "{hook:?}");
+        assert_eq!(path.tracked_flow_count(), 3, "{hook:?}");
+    }
 }

@@ -524,7 +524,8 @@ plain! {
         /// The same for the refusals and repeated SYNs that this CPU passed to user space.
         failed_at: u64,
         failed: u64,
-        reserved: u64,
+        /// Not 0 while a program on this CPU uses its grant or its ring of events. See `make.h`.
+        is_changing_flow: u64,
     }
     /// One CPU's frame and flow counters.
     Tally as tally: 1024 {

@@ -9,6 +9,9 @@ use nix::time::{ClockId, clock_getres};
 /// One CPU updates jiffies. From this Linux version on, another CPU takes over if that CPU stalls.
 /// On older kernels, a cached clock reading can be arbitrarily old.
 const MIN_KERNEL_WITH_JIFFIES_FAILOVER: (u32, u32) = (5, 18);
+/// From this version on, a real-time kernel can interleave two programs on one CPU. One of them could then
+/// store an old reading beside the other's jiffies.
+const MIN_KERNEL_WITH_INTERLEAVED_PROGRAMS: (u32, u32) = (6, 18);
 /// If the CPU that updates jiffies stalls, another CPU takes over within this many timer ticks. The
 /// other CPU starts counting in the first tick and then waits five ticks for an update. The last
 /// tick is a margin for timer delays.
@@ -24,7 +27,16 @@ pub(crate) fn max_clock_age_ns() -> u64 {
     let tickless = fs::read_to_string("/sys/devices/system/cpu/nohz_full").unwrap_or_default();
     // The resolution of the coarse clocks is the length of one tick.
     let tick = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE).map(Duration::from);
+    let version = fs::read_to_string("/proc/sys/kernel/version").unwrap_or_default();
+    if interleaves_programs(&release, &version) {
+        return 0;
+    }
     max_clock_age_for_kernel(release.trim(), tickless.trim(), tick.unwrap_or_default())
+}
+
+fn interleaves_programs(release: &str, version: &str) -> bool {
+    version.contains("PREEMPT_RT")
+        && parse_kernel_version(release) >= Some(MIN_KERNEL_WITH_INTERLEAVED_PROGRAMS)
 }
 
 fn max_clock_age_for_kernel(release: &str, tickless: &str, tick: Duration) -> u64 {
@@ -43,6 +55,14 @@ fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_recent_real_time_kernels_interleave_programs() {
+        let real_time = "#1 SMP PREEMPT_RT Debian 6.18.5-1 (2026-01-16)";
+        assert!(interleaves_programs("6.18.5-rt-amd64", real_time));
+        assert!(!interleaves_programs("6.1.0-28-rt-amd64", real_time));
+        assert!(!interleaves_programs("6.18.5-amd64", "#1 SMP PREEMPT_DYNAMIC Debian 6.18.5-1"));
+    }
 
     #[test]
     fn clock_caching_is_enabled_only_if_its_age_is_bounded() {
