@@ -634,8 +634,8 @@ catalogue! {
 
         /// A backend that is up fails the health checks of one balancer of an `all_active` group.
         BackendFailsOnNode "backend_fails_on_node" Warning [node, backend] { node: String, backend: String }
-            => format!("Backend {backend} fails the health checks of node {node}. That node may still send \
-                 clients to it, because the backend passes the checks on the VIP group's active node."),
+            => format!("Backend {backend} fails the health checks of node {node}. That node gives its \
+                 new clients to other backends if it can, but existing connections through it may fail."),
             format!("Repair the path from {node} to the backend. Until then, drain the node or the backend.");
 
         /// The proxy cannot load a custom HAProxy line of the service.

@@ -4,7 +4,7 @@
 mod racks;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpStream};
 use std::process::Command;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use komainu_lab::cluster::document::{Group, Service, http_check_toml};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT};
-use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, Topology};
+use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, Topology};
 use komainu_lab::traffic::churn::{ChurnClient, ChurnReport};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::server::{ListenSpec, Server};
@@ -367,6 +367,31 @@ fn connections_survive_balancers_joining_and_leaving() {
 }
 
 /// Without a backend change, all balancers select the same backend and need no shared state.
+/// The passive checks are off, because they would exclude the backends once clients have failed.
+#[test]
+fn balancer_avoids_a_backend_that_only_it_cannot_reach() {
+    let active_checks_only = |service: Service| Service {
+        extra_toml: format!("{}\npassive_checks = false", service.extra_toml),
+        health_toml: service.health_toml.replace("fall = ", "fall = 3 # "),
+        ..service
+    };
+    let site = EcmpFixture::start_cluster_with(TestCpuDemand::Shared, 3, active_checks_only);
+    let (bed, faulty) = (&site.test_bed, site.pick_balancer(false));
+    bed.cluster.lab.partition(&faulty, "be1", SERVICE_SEGMENT).unwrap();
+    bed.cluster.lab.partition(&faulty, "bi1", INSIDE_SEGMENT).unwrap();
+    // Without the exclusion, a ninth of the connections would fail.
+    let connect =
+        |port: u16| TcpStream::connect_timeout(&(ROUTED_VIPS[0], port).into(), Duration::from_secs(1));
+    for (service, _, port, _) in TEST_SERVICE_SPECS {
+        wait_for(&format!("all connections of {service} to succeed"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let all = || (0..150).try_for_each(|_| connect(port).map(drop));
+            bed.host("far").run_in_namespace(all).map_err(|error| error.to_string())
+        })
+        .unwrap();
+    }
+    site.wait_for_active_balancers(3);
+}
+
 #[test]
 fn route_changes_fail_no_new_connection_while_the_backends_are_unchanged() {
     const ROUTE_CHANGE_COUNT: usize = 1000;

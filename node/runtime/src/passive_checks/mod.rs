@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 
 pub use self::report::{ExcludedBackend, SharedExclusions};
 use crate::health_targets::check_target;
+use crate::readiness::find_backends_to_avoid;
 
 /// The most extra checks that run at once. Further ones count as passed.
 const MAX_CONCURRENT_CHECKS: usize = 128;
@@ -104,8 +105,13 @@ impl PassiveCheckRunner {
 
     /// Passes the exclusions to the source, and reports the changes.
     async fn apply(&mut self) {
-        let admissions: BTreeMap<_, _> =
+        let mut admissions: BTreeMap<_, _> =
             self.rules.exclusions().map(|(_, b, exclusion)| (b.id, exclusion.admission())).collect();
+        // The proxy learns of these backends from the readiness checks.
+        if matches!(self.scheduling, Scheduling::DataPath(_)) {
+            let unreachable = find_backends_to_avoid(&self.cluster.current_cluster_view(), &self.checker);
+            admissions.extend(unreachable.into_iter().map(|id| (id, Admission::Excluded)));
+        }
         if self.applied.as_ref() != Some(&admissions) {
             self.applied = self.set_admissions(&admissions).await.then_some(admissions);
         }

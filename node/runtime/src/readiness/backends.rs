@@ -10,7 +10,7 @@ use komainu_cluster::ClusterView;
 use komainu_health::schedule::{CheckResultStreak, HealthChecker};
 use komainu_http::proxy::servers::ServiceAndBackendNameSet;
 use komainu_proto::domain::{AdminState, BackendId, Health};
-use komainu_state::ServiceState;
+use komainu_state::{BackendState, ServiceState};
 
 /// The number of consecutive equal results that decide whether a backend is reachable.
 const MIN_CONSECUTIVE_CHECK_RESULTS: u32 = 3;
@@ -49,20 +49,43 @@ pub(super) fn find_locally_failing_backends(
     view: &ClusterView,
     checker: &HealthChecker,
 ) -> ServiceAndBackendNameSet {
-    let mut names = ServiceAndBackendNameSet::new();
-    for group in view.state.groups.iter().filter(|g| g.config.all_active && g.owner != Some(view.node.id)) {
-        for service in view.state.services.iter().filter(|s| s.group == group.id && s.has_health_check()) {
-            let limit = service.config.health.fall.saturating_add(FAILED_CHECKS_BEYOND_FALL);
-            let failing = service.configured_backends().filter(|b| {
-                b.admin == AdminState::Enabled
-                    && b.config.weight > 0
-                    && b.health == Health::Up
-                    && checker.result_streak(b.id).is_some_and(|streak| streak.consecutive_failures >= limit)
-            });
-            names.extend(failing.map(|b| (service.config.name.clone(), b.config.name.clone())));
+    let failing = services_checked_by_another_node(view).flat_map(|service| {
+        let backends = service.configured_backends().filter(|b| fails_only_here(service, b, checker));
+        backends.map(|b| (service.config.name.clone(), b.config.name.clone()))
+    });
+    failing.collect()
+}
+
+/// Returns those of [`find_locally_failing_backends`] whose new connections the data path can give to
+/// another backend. If a service has no other backend, the checks may be blocked although the clients are not.
+pub(crate) fn find_backends_to_avoid(view: &ClusterView, checker: &HealthChecker) -> Vec<BackendId> {
+    let mut avoided = Vec::new();
+    for service in services_checked_by_another_node(view).filter(|s| !s.config.mode.is_proxied()) {
+        let (failing, others): (Vec<_>, Vec<_>) =
+            service.configured_backends().partition(|b| fails_only_here(service, b, checker));
+        let is_reachable = |b: &BackendState| {
+            checker.result_streak(b.id).is_some_and(|streak| streak.consecutive_passes > 0)
+        };
+        if !failing.is_empty() && others.iter().any(|b| is_reachable(b) && service.weight(b) > 0) {
+            avoided.extend(failing.iter().map(|b| b.id));
         }
     }
-    names
+    avoided
+}
+
+/// Returns the services of the `all_active` groups whose owner is another node.
+fn services_checked_by_another_node(view: &ClusterView) -> impl Iterator<Item = &ServiceState> {
+    let groups = view.state.groups.iter().filter(|g| g.config.all_active && g.owner != Some(view.node.id));
+    let services = groups.flat_map(|group| view.state.services.iter().filter(|s| s.group == group.id));
+    services.map(|service| &**service).filter(|service| service.has_health_check())
+}
+
+fn fails_only_here(service: &ServiceState, backend: &BackendState, checker: &HealthChecker) -> bool {
+    let limit = service.config.health.fall.saturating_add(FAILED_CHECKS_BEYOND_FALL);
+    backend.admin == AdminState::Enabled
+        && backend.config.weight > 0
+        && backend.health == Health::Up
+        && checker.result_streak(backend.id).is_some_and(|streak| streak.consecutive_failures >= limit)
 }
 
 fn reachability_from_check_streaks(

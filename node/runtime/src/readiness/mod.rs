@@ -22,6 +22,7 @@ use komainu_state::readiness::{
 };
 use komainu_state::time::Instant;
 
+pub(crate) use self::backends::find_backends_to_avoid;
 pub use self::tracked::{TrackedCheckResult, TrackedChecks};
 pub use self::warnings::{FailedTrials, add_backend_warnings};
 use crate::balancer::Balancer;

@@ -82,6 +82,8 @@ mod tests {
             warnings
         };
         let faulty = poll_warnings(true, warnings).await;
+        // The service has no other backend, so its clients must stay on the fast path.
+        assert!(crate::readiness::find_backends_to_avoid(&view, &checker).is_empty());
         probe.passes.store(true, Ordering::SeqCst);
         assert_raised_and_cleared("backend_fails_on_node", faulty, poll_warnings(false, warnings).await);
     }
