@@ -25,6 +25,8 @@ FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/fuzz_targets/*.rs)))
 DESTDIR ?=
 BINARY ?= target/release/komainu
 BUILD_TESTS := cargo build --workspace --bin komainu --test system
+# The long runs select the same packages, so that they share one release build.
+BUILD_RELEASE := cargo build --release --package komainu-node --package komainu-tools --bin komainu
 ARM64 := aarch64-unknown-linux-gnu
 FOR_ARM64 := --target $(ARM64) --config 'target.$(ARM64).linker="aarch64-linux-gnu-gcc"'
 BUILD_ARM64 := cargo build --package komainu-node $(FOR_ARM64)
@@ -258,7 +260,7 @@ api-clients: ## generate Go and Python clients from the OpenAPI description and 
 limits-test: ## send the largest request of every kind and shape from every role (needs root or sudo)
 	@deploy/setup.sh test
 	$(BUILD_TESTS)
-	cargo build --release --package komainu-node
+	$(BUILD_RELEASE)
 	KOMAINU_BIN=$(CURDIR)/target/release/komainu \
 	  cargo test --workspace --test system -- --ignored --nocapture input_limits::
 
@@ -321,7 +323,7 @@ deny: ## check licences, sources and known vulnerabilities (needs cargo-deny and
 
 bench: ## compare throughput with kernel forwarding and write target/bench/results.json; QUICK=1 makes fewer runs; ARGS='--only idle --baseline PATH'
 	@deploy/setup.sh bench
-	cargo build --release --package komainu-node --package komainu-tools --bin komainu --bin bench
+	$(BUILD_RELEASE) --bin bench
 	$(AS_ROOT) target/release/bench $(if $(QUICK),--quick) $(ARGS)
 
 vm-bench: ## compare throughput with IPVS and an nftables flowtable inside a QEMU VM and write target/vm/bench.md; ARGS='--rounds 5'
@@ -331,7 +333,7 @@ vm-bench: ## compare throughput with IPVS and an nftables flowtable inside a QEM
 
 http-bench: ## compare HTTPS through the VIP with plain HAProxy; test 1000 open connections and 1000 host names; ARGS='--rounds 5 --only speed'
 	@deploy/setup.sh bench
-	cargo build --release --package komainu-node --package komainu-tools --bin komainu --bin http_bench
+	$(BUILD_RELEASE) --bin http_bench
 	$(AS_ROOT) target/release/http_bench $(ARGS)
 
 vlan-bench: ## compare the failover time and the memory of 64 VLANs with those of one (needs root or sudo)
@@ -341,13 +343,13 @@ vlan-bench: ## compare the failover time and the memory of 64 VLANs with those o
 
 size: ## add 60, 2000 and 20,000 backends under CPU load and measure the time and the effect on clients; ARGS='--servers 2000'
 	@deploy/setup.sh bench
-	cargo build --release --package komainu-node --package komainu-tools --bin komainu --bin size
+	$(BUILD_RELEASE) --bin size
 	$(AS_ROOT) target/release/size $(ARGS)
 
 overload: ## hold every limited resource at 120 % for DURATION (180) seconds, and apply the most expensive configurations with CPU_PERCENT (20) of a CPU; FLOWS=4096 FILES=2048 RATE=5000 CASES=churn (needs root or sudo)
 	@deploy/setup.sh test
 	$(BUILD_TESTS)
-	cargo build --release --package komainu-node
+	$(BUILD_RELEASE)
 	KOMAINU_BIN=$(CURDIR)/target/release/komainu KOMAINU_OVERLOAD_SECONDS=$(or $(DURATION),180) \
 	  KOMAINU_OVERLOAD_FLOWS=$(or $(FLOWS),4096) KOMAINU_OVERLOAD_FILES=$(or $(FILES),2048) \
 	  KOMAINU_OVERLOAD_RATE=$(or $(RATE),5000) KOMAINU_OVERLOAD_CPU_PERCENT=$(or $(CPU_PERCENT),20) \
@@ -355,8 +357,7 @@ overload: ## hold every limited resource at 120 % for DURATION (180) seconds, an
 
 chaos: ## inject machine, network, memory and disk failures and compare with keepalived; adds to target/chaos/results.json; CASES=… ROUNDS=N LANES=… CLUSTERS=… PROFILE=… PEERS=… ARGS=--missing|--docs
 	@deploy/setup.sh chaos
-	cargo build --release --package komainu-node
-	cargo build --release --package komainu-tools --bin chaos
+	$(BUILD_RELEASE) --bin chaos
 	$(AS_ROOT) target/release/chaos $(if $(CASES),--cases $(CASES)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	    $(if $(LANES),--lanes $(LANES)) $(if $(CLUSTERS),--clusters $(CLUSTERS)) $(if $(PROFILE),--profile $(PROFILE)) \
 	    $(if $(PEERS),--peers $(PEERS)) $(ARGS)
@@ -376,8 +377,7 @@ fault-matrix: ## inject each partial failure into each topology and mode; CELLS=
 
 soak: ## run a cluster under traffic and CPU load for MINUTES (10) and check for failovers, errors and leaks; PROFILE=… LANE=… CLUSTER=…
 	@deploy/setup.sh test
-	cargo build --release --package komainu-node
-	cargo build --release --package komainu-tools --bin soak
+	$(BUILD_RELEASE) --bin soak
 	$(AS_ROOT) target/release/soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PROFILE),--profile $(PROFILE)) \
 	    $(if $(LANE),--lane $(LANE)) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
 

@@ -167,6 +167,7 @@ Benchmarks:
   threads. `owner` and `standby` are the daemons of a real cluster. `one_machine` and `with_standby`
   are connections per second of CPU time, without and with the standby's share.
   `daemons` is the sum of both daemons. Connections last for 4 ms, or for 3 s in `…_long`.
+  `…_1k` and `…_10k` offer 1 000 and 10 000 connections a second, and `rate` is the measured rate.
   `latency_p50` and `latency_p99` are the times from a SYN to its SYN-ACK at the rate `half_load`.
   `…_conntrackd` gives nftables a standby. `…_data_path_only` runs no daemon and has no standby.
 - `nftables_flowtable`, `ipvs_nat`, `ipvs_dr` in the `wire_*` benchmarks: nftables DNAT with a

@@ -37,7 +37,8 @@ const USAGE: &str = "usage: bench [--quick] [--docs] [--only METRIC[/PATH],…] 
             connection_cost has N-2 rounds of a fixed length, and at least one
   --ms      duration of one run in milliseconds
   --slots   number of slots in each of the data path's receive rings
-  --rate    number of short connections per second that connection_cost offers (default 100000)
+  --rate    highest number of short connections per second that connection_cost offers (default
+            100000); it is lowered until every system can take it
   --baseline        another release build of komainu, for comparison in idle and connection_cost
   --baseline-bench  another build of this program, which takes turns with it in program_ns";
 /// The slow benchmarks that `--quick` skips.

@@ -14,6 +14,7 @@ use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::Mode;
 use komainu_tests::GROUP_NAME;
 
+use super::Overload;
 use super::conntrackd::{ConntrackdPair, received_connection_count};
 use crate::bench::baselines;
 use crate::bench::generator::{
@@ -73,8 +74,10 @@ impl TableState {
         let repeated = now.full_synchronisations - before.full_synchronisations;
         ensure!(
             repeated == 0.0 && adopted >= 0.9 * connections,
-            "the standby fell behind: it adopted {adopted} updates for {connections} connections, with \
-             {repeated} full synchronisations; use a quiet machine or a lower --rate"
+            Overload(format!(
+                "the standby fell behind: it adopted {adopted} updates for {connections} connections, with \
+                 {repeated} full synchronisations"
+            ))
         );
         Ok(())
     }

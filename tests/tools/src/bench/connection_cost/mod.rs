@@ -5,6 +5,8 @@
 //! during the warm-up. From then on, as many connections expire as are opened. The latency of the
 //! handshakes is measured afterwards, at half of the rate that the owner could handle with one CPU.
 //!
+//! If a system cannot take a rate, all systems are measured again at a lower one, so that they stay comparable.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `balancer` | the measured systems: nftables, a cluster of daemons, or only a data path |
@@ -51,6 +53,22 @@ const MAX_MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 /// The table may grow or shrink by this share of the measured connections.
 const MAX_TABLE_SIZE_CHANGE: f64 = 0.15;
 
+/// A rate that a system cannot take is lowered to this many percent, but not below [`MIN_RATE`].
+const LOWER_RATE_PERCENT: u32 = 60;
+const MIN_RATE: u32 = 1000;
+
+/// The error for a rate that a system cannot take on this machine.
+#[derive(Debug)]
+struct Overload(String);
+
+impl std::fmt::Display for Overload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Overload {}
+
 /// The life of the connections.
 #[derive(Clone, Copy, Debug)]
 struct Workload {
@@ -60,19 +78,29 @@ struct Workload {
     /// The timeout of idle and of closed connections. The default for closed ones is one minute in Komainu
     /// and two minutes in conntrack.
     timeout: Duration,
-    /// The offered rate is [`Settings::rate`] divided by this.
-    rate_divisor: u32,
+    /// The number of connections offered per second.
+    rate: u32,
+    /// Whether the rate is that of an ordinary site, where fixed costs dominate. Only the default data path is
+    /// measured then.
+    is_ordinary: bool,
 }
 
-const WORKLOADS: [Workload; 2] = [
-    Workload { suffix: "", lifetime: BURST_INTERVAL, timeout: Duration::from_secs(1), rate_divisor: 1 },
-    Workload {
-        suffix: "_long",
-        lifetime: Duration::from_secs(3),
-        timeout: Duration::from_secs(5),
-        rate_divisor: 3,
-    },
-];
+fn workloads(full_rate: u32) -> [Workload; 4] {
+    let short = Workload {
+        suffix: "",
+        lifetime: BURST_INTERVAL,
+        timeout: Duration::from_secs(1),
+        rate: full_rate,
+        is_ordinary: false,
+    };
+    let (lifetime, timeout) = (Duration::from_secs(3), Duration::from_secs(5));
+    [
+        Workload { suffix: "_1k", rate: 1000, is_ordinary: true, ..short },
+        Workload { suffix: "_10k", rate: 10_000, is_ordinary: true, ..short },
+        short,
+        Workload { suffix: "_long", lifetime, timeout, rate: full_rate / 3, ..short },
+    ]
+}
 
 impl Workload {
     /// Returns the time for the table to reach its final size.
@@ -88,7 +116,7 @@ pub struct Settings<'a> {
     pub binary: Option<&'a Path>,
     /// Another `komainu` binary to compare with.
     pub baseline: Option<&'a Path>,
-    /// The number of short connections offered per second. A slower system receives as many as it forwards.
+    /// The highest number of short connections offered per second.
     pub rate: u32,
     /// How often each path is measured.
     pub rounds: usize,
@@ -125,23 +153,39 @@ type Round = (ConnectionCost, Latency);
 /// Measures the paths whose names `is_selected` accepts.
 ///
 /// # Errors
-/// Fails if a system does not start, loses connections, or reaches no steady state.
+/// Fails if a system does not start, or cannot take even the lowest rate.
 pub fn measure_connection_cost(
     settings: Settings<'_>,
     is_selected: impl Fn(&str) -> bool,
 ) -> Result<Vec<BenchResult>> {
-    let mut paths: Vec<_> =
-        WORKLOADS.into_iter().flat_map(|workload| all_paths(settings, workload)).collect();
-    paths.retain(|path| is_selected(&path.name));
+    let mut results = Vec::new();
+    for mut workload in workloads(settings.rate) {
+        results.extend(loop {
+            let mut paths = all_paths(settings, workload);
+            paths.retain(|path| is_selected(&path.name));
+            let lower_rate = workload.rate * LOWER_RATE_PERCENT / 100;
+            match measure_in_turn(&paths, settings.rounds) {
+                Err(error) if error.is::<Overload>() && lower_rate >= MIN_RATE => {
+                    eprintln!("bench: {error:#}; starting again with {lower_rate} connections a second");
+                    workload.rate = lower_rate;
+                }
+                measured => break measured?,
+            }
+        });
+    }
+    Ok(results)
+}
+
+fn measure_in_turn(paths: &[MeasuredPath<'_>], rounds: usize) -> Result<Vec<BenchResult>> {
     let mut costs = vec![Vec::new(); paths.len()];
-    for round in 1..=settings.rounds {
+    for round in 1..=rounds {
         for (path, costs) in paths.iter().zip(&mut costs) {
-            eprintln!("bench: {METRIC_PREFIX}/{}, round {round} of {}", path.name, settings.rounds);
-            let measured = measure_once(path, settings.rate);
+            eprintln!("bench: {METRIC_PREFIX}/{}, round {round} of {rounds}", path.name);
+            let measured = measure_once(path);
             costs.push(measured.with_context(|| format!("{METRIC_PREFIX}/{}", path.name))?);
         }
     }
-    Ok(summarise(&paths, &costs))
+    Ok(summarise(paths, &costs))
 }
 
 fn all_paths(settings: Settings<'_>, workload: Workload) -> Vec<MeasuredPath<'_>> {
@@ -159,31 +203,36 @@ fn all_paths(settings: Settings<'_>, workload: Workload) -> Vec<MeasuredPath<'_>
         }
         paths.push(MeasuredPath { name, forwarder, deployment, workload, peers });
     };
-    add(Forwarder::Nftables, Deployment::Kernel, "");
+    if !workload.is_ordinary {
+        add(Forwarder::Nftables, Deployment::Kernel, "");
+    }
     add(Forwarder::Nftables, Deployment::KernelWithStandby, "_conntrackd");
-    for forwarder in [
+    let forwarders = [
+        plain(DataPathKind::Tc),
         plain(DataPathKind::Xdp),
         Forwarder::NatWith(DataPathKind::Xdp, NatFeature::Persistence),
         Forwarder::NatWith(DataPathKind::Xdp, NatFeature::AllowList),
-        plain(DataPathKind::Tc),
-    ] {
+    ];
+    for forwarder in forwarders.into_iter().take(if workload.is_ordinary { 1 } else { usize::MAX }) {
         add(forwarder, Deployment::Cluster(settings.binary), "");
         if settings.baseline.is_some() {
             add(forwarder, Deployment::Cluster(settings.baseline), "_baseline");
         }
     }
-    add(plain(DataPathKind::Xdp), Deployment::DataPathOnly, "_data_path_only");
+    if !workload.is_ordinary {
+        add(plain(DataPathKind::Xdp), Deployment::DataPathOnly, "_data_path_only");
+    }
     paths
 }
 
-fn measure_once(path: &MeasuredPath<'_>, rate: u32) -> Result<Round> {
-    let Workload { lifetime, timeout, rate_divisor, .. } = path.workload;
+fn measure_once(path: &MeasuredPath<'_>) -> Result<Round> {
+    let Workload { lifetime, timeout, rate, .. } = path.workload;
     let (max_rate, extra_duration) = match path.deployment {
-        Deployment::Kernel if rate_divisor > 1 => (u32::MAX, CONNTRACK_EXTRA_DURATION),
+        Deployment::Kernel if rate < DEFAULT_RATE => (u32::MAX, CONNTRACK_EXTRA_DURATION),
         Deployment::KernelWithStandby => (MAX_CONNTRACKD_RATE, CONNTRACK_EXTRA_DURATION),
         _ => (u32::MAX, Duration::ZERO),
     };
-    let rate = (rate / rate_divisor).min(max_rate);
+    let rate = rate.min(max_rate);
     let connections_in = |time: Duration| (f64::from(rate) * time.as_secs_f64()).ceil() as u32;
     let (balancer, generator) = Balancer::start(path.forwarder, path.deployment, timeout)?;
     balancer.all_pids().into_iter().try_for_each(keep_off_first_cpu)?;
@@ -239,14 +288,14 @@ fn measure_steady_state(balancer: &Balancer, pacer: &Pacer, duration: Duration) 
     let (started, closed) = ((started - started_before) as f64, (closed - closed_before) as f64);
     ensure!(
         closed > 0.0 && closed >= 0.99 * started,
-        "only {closed} of {started} connections were completed"
+        Overload(format!("only {closed} of {started} connections were completed"))
     );
     ensure!(
         has_steady_state,
-        "there is no steady state: the table went from {} to {} entries during {closed} connections; \
-         use a quiet machine or a lower --rate",
-        table_before.flows,
-        table.flows
+        Overload(format!(
+            "there is no steady state: the table went from {} to {} entries during {closed} connections",
+            table_before.flows, table.flows
+        ))
     );
     table.ensure_standby_kept_up(&table_before, closed)?;
     let [kernel, owner, standby] = cpu.since(&cpu_before).map(|time| time.as_secs_f64() * 1e6 / closed);
