@@ -372,7 +372,7 @@ fn connections_survive_balancers_joining_and_leaving() {
 fn balancer_avoids_a_backend_that_only_it_cannot_reach() {
     let active_checks_only = |service: Service| Service {
         extra_toml: format!("{}\npassive_checks = false", service.extra_toml),
-        health_toml: service.health_toml.replace("fall = ", "fall = 3 # "),
+        health_toml: service.health_toml.replace("fall = 20", "fall = 3"),
         ..service
     };
     let site = EcmpFixture::start_cluster_with(TestCpuDemand::Shared, 3, active_checks_only);

@@ -4,7 +4,7 @@ use komainu_lab::StandardTopology;
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::addr;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 use serde_json::Value;
 
 /// Runs a command line on lb1, expects `code` as its exit status, and returns all its output.

@@ -277,7 +277,7 @@ impl BpfMaps {
         self.cpu_count
     }
 
-    pub(super) fn cpu_memory(&self) -> &Arc<CpuMemory> {
+    pub(crate) fn cpu_memory(&self) -> &Arc<CpuMemory> {
         &self.cpu_memory
     }
 

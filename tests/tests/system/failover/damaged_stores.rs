@@ -6,9 +6,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_tests::chaos::store::{corrupt_log, quarantined_stores, truncate_log};
 use komainu_tests::{TestBed, TestCpuDemand};
 
-use crate::pair::fixture::{
-    administrator, cut_power, force_standalone_mode, wait_for_state, wait_until_served,
-};
+use crate::pair::fixture::{administrator, cut_power, force_standalone_mode, wait_for_state};
 
 /// The port of the service that is added last.
 const SHOP_PORT: u16 = 8081;
@@ -30,7 +28,7 @@ fn cluster_after_a_power_failure() -> TestBed {
 #[track_caller]
 fn wait_for_latest_state(bed: &TestBed) {
     wait_for_state(bed, &["web", "shop", "alice"], &[]);
-    wait_until_served(bed, SHOP_PORT);
+    bed.wait_until_served(SHOP_PORT);
 }
 
 /// Starts nodes, and waits until each of them has found that its store is damaged.

@@ -1,11 +1,9 @@
 //! Shared steps of the tests in which a cluster suffers several faults.
 
-use std::time::Duration;
-
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::chaos::administrator::Administrator;
-use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config, vip};
+use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 
 use super::{heal_partition, partition_balancers, wait_for_standalone_mode};
 use crate::readiness::fixture::LONG_LEASE_TIMING_TOML;

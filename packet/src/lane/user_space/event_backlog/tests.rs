@@ -38,11 +38,13 @@ const BACKLOG_PER_CPU: u64 = SMALL_EVENT_RING_LEN as u64 / 4 - 1;
 const BACKLOG: usize = CPUS as usize * BACKLOG_PER_CPU as usize;
 const SNAT_PORT: u16 = 4242;
 
+/// The next events of CPU 0, and the frames that follow them.
+type Request = (Vec<FlowEvent>, Vec<Vec<u8>>);
+
 #[derive(Default)]
 struct Flood {
     applied: AtomicUsize,
-    /// The next event of CPU 0 and a frame that follows it.
-    request: Mutex<Option<(Vec<FlowEvent>, Vec<Vec<u8>>)>>,
+    request: Mutex<Option<Request>>,
     /// The frames that the engine has sent, each with the number of events since the request.
     sent: Mutex<Vec<(usize, Vec<u8>)>>,
 }
