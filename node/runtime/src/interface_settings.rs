@@ -39,7 +39,7 @@ impl InterfaceSettingsMonitor {
             if let Ok(warnings) = tokio::task::spawn_blocking(check).await {
                 *lock(&self.0) = warnings;
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            komainu_system::ticks::next_tick(CHECK_INTERVAL).await;
         }
     }
 }

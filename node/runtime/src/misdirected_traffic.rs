@@ -85,7 +85,7 @@ pub async fn monitor_misdirected_packets(
 ) {
     let mut arrivals = MisdirectedPacketTimes::default();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        komainu_system::ticks::next_tick(CHECK_INTERVAL).await;
         let view = cluster.cluster_view_watch().borrow().clone();
         let now = Instant::now();
         arrivals.expire(now);

@@ -68,7 +68,7 @@ impl MovedConnectionFile {
     pub async fn save_changes(self: Arc<Self>, data_path: SharedPacketDataPath) {
         let mut saved = self.initial.clone();
         loop {
-            tokio::time::sleep(SAVE_INTERVAL).await;
+            komainu_system::ticks::next_tick(SAVE_INTERVAL).await;
             let (file, data_path) = (self.clone(), data_path.clone());
             let save = move || {
                 let current = data_path.flow_sync().and_then(|flows| file.current_connections(flows));

@@ -60,7 +60,7 @@ pub async fn run_judge(context: Context) {
             if pending.verify && view.leader == Some(view.node.id) {
                 decide(&context, &pending, &judgement).await;
             }
-            tokio::time::sleep(JUDGE_INTERVAL).await;
+            komainu_system::ticks::next_tick(JUDGE_INTERVAL).await;
         }
     }
 }

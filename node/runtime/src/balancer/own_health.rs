@@ -12,7 +12,7 @@ use crate::self_health::{self, ConnectivityProbeTarget, LinkDownHealthCheckSuppr
 
 /// A node may ignore failed health checks while one of its own links is down. It re-evaluates that
 /// decision at this interval.
-const LINK_DOWN_RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+const LINK_DOWN_RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Balancer {
     /// Reports this node's eligibility to the cluster layer, and tells the health checker whether
@@ -69,7 +69,7 @@ impl Balancer {
         // links.
         let periodic_update = async {
             loop {
-                tokio::time::sleep(LINK_DOWN_RECHECK_INTERVAL).await;
+                komainu_system::ticks::next_tick(LINK_DOWN_RECHECK_INTERVAL).await;
                 let health = lock(&self.self_health).clone();
                 update_check_trust(&health);
                 let state = cluster.cluster_view_watch().borrow().state.clone();

@@ -31,7 +31,7 @@ pub async fn run_capacity_monitor(sources: CapacitySources, monitor: Arc<Capacit
         let measured = sources.clone();
         let Ok(usage) = tokio::task::spawn_blocking(move || measure(&measured)).await else { return };
         monitor.record(usage);
-        tokio::time::sleep(MEASUREMENT_INTERVAL).await;
+        komainu_system::ticks::next_tick(MEASUREMENT_INTERVAL).await;
     }
 }
 

@@ -483,7 +483,9 @@ impl FlowSyncWorker {
         // An interruption or a spurious wakeup is harmless, because the next round checks
         // everything.
         let _ = ppoll(&mut fds, Some(TimeSpec::from_duration(wait)), None);
-        let _ = self.shared_state.wake_fd.read();
+        if fds[1].any() != Some(false) {
+            let _ = self.shared_state.wake_fd.read();
+        }
         lane.updates().disarm_wakeup();
     }
 }

@@ -185,7 +185,7 @@ pub async fn run_proxy_probe_loop(
         installer.submit(newest);
     };
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        komainu_system::ticks::next_tick(POLL_INTERVAL).await;
         let view = cluster.cluster_view_watch().borrow().clone();
         let (state, me) = (&view.state, view.node.id);
         // Probing the proxies of one listener is enough, because all proxy addresses are on the

@@ -21,6 +21,7 @@ use komainu_state::readiness::{
     GroupReadiness, GroupReadinessTracker, Readiness, ReadinessSignal, RouteWithdrawal, ServingRole,
 };
 use komainu_state::time::Instant;
+use komainu_system::ticks::next_tick;
 
 pub(crate) use self::backends::find_backends_to_avoid;
 pub use self::tracked::{TrackedCheckResult, TrackedChecks};
@@ -107,8 +108,11 @@ pub async fn run_readiness_reporter(sources: Arc<Balancer>, cluster: ClusterHand
         // End the pause early when the health of a tracked check changes, so that the VIP group can
         // move at once.
         let health_change = sources.tracked_checks.wait_for_health_change();
-        let _ =
-            tokio::time::timeout(pause.clamp(MEASURE_INTERVAL, MAX_MEASUREMENT_PAUSE), health_change).await;
+        tokio::select! {
+            _ = health_change => {}
+            () = next_tick(MEASURE_INTERVAL), if pause <= MEASURE_INTERVAL => {}
+            () = tokio::time::sleep(pause.min(MAX_MEASUREMENT_PAUSE)), if pause > MEASURE_INTERVAL => {}
+        }
     }
 }
 

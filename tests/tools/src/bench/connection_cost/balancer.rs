@@ -219,7 +219,10 @@ fn start_cluster(
     let mut cluster = Cluster::new(lab, std::path::absolute(binary)?)?;
     for node in [OWNER, STANDBY] {
         let lane = kind.as_str();
-        cluster.append_node_config(node, &format!("[service]\ninterface = \"eth0\"\nlane = \"{lane}\"\n"))?;
+        // The generator answers no pings, and a daemon whose gateway is silent polls its links.
+        let gateway = cluster.cluster_address(WITNESS).ip();
+        let table = format!("[service]\ninterface = \"eth0\"\nlane = \"{lane}\"\ngateway = \"{gateway}\"\n");
+        cluster.append_node_config(node, &table)?;
         cluster.append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))?;
     }
     cluster.start_all()?;

@@ -121,7 +121,7 @@ pub async fn reload_on_change(
 ) {
     let mut previous = Ok(loaded);
     while !settings.is_closed() {
-        tokio::time::sleep(RELOAD_INTERVAL).await;
+        komainu_system::ticks::next_tick(RELOAD_INTERVAL).await;
         let paths = remote.clone();
         let Ok(files) = tokio::task::spawn_blocking(move || TlsFiles::read(&paths)).await else { return };
         if files == previous {
