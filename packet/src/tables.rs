@@ -284,6 +284,12 @@ impl Service {
         self.previous_maglev_table.is_some() || !self.scheduler.is_hash_based() || self.persistence.is_some()
     }
 
+    /// Returns whether this node may keep new flows away from a backend that is alive. A balancer of an
+    /// active/active group does so if only its own health checks fail.
+    pub(crate) fn allows_exclusions(&self) -> bool {
+        self.passive_checks || self.all_active
+    }
+
     /// Returns the position of the backend with this ID in [`Service::backends`].
     pub(crate) fn backend_index(&self, id: u32) -> Option<u16> {
         self.backend_indexes.get(&id).copied()

@@ -368,7 +368,7 @@ impl ServiceAndBackendStates {
             for (index, &number) in numbers.iter().enumerate() {
                 let backend = &mut self.backends[number as usize];
                 let is_draining = has_others && service.backends[index].weight == 0;
-                if !service.passive_checks {
+                if !service.allows_exclusions() {
                     backend.admission = Admission::Full;
                 }
                 backend.draining_since = is_draining.then(|| backend.draining_since.unwrap_or(now));
@@ -488,9 +488,9 @@ impl ServiceAndBackendStates {
     pub(crate) fn set_admissions(&mut self, tables: &ForwardingTables, admissions: &HashMap<u32, Admission>) {
         for backend in &mut self.backends {
             let index = self.services[backend.identity.0 as usize].forwarding_table_index;
-            let is_checked = index.is_some_and(|index| tables.services()[usize::from(index)].passive_checks);
+            let is_allowed = index.is_some_and(|index| tables.services()[usize::from(index)].allows_exclusions());
             backend.admission =
-                admissions.get(&backend.identity.1).copied().filter(|_| is_checked).unwrap_or_default();
+                admissions.get(&backend.identity.1).copied().filter(|_| is_allowed).unwrap_or_default();
         }
     }
 
