@@ -9,14 +9,11 @@
 
 #include "helpers.h"
 
-/* Folds a sum to 16 bits, without inverting it. */
+/* Folds a sum below 2^48 to 16 bits, without inverting it. The multiplication adds the three 16-bit
+ * words in each of the two upper words of the product, and the lower one supplies the end-around carry. */
 INLINE u16 sum_fold(u64 sum)
 {
-    sum = (sum & 0xffffffff) + (sum >> 32);
-    sum = (sum & 0xffff) + (sum >> 16);
-    sum = (sum & 0xffff) + (sum >> 16);
-    sum = (sum & 0xffff) + (sum >> 16);
-    return (u16)sum;
+    return (u16)(sum * 0x0001000100010001 >> 48);
 }
 
 /* Returns whether a non-zero sum folds to all ones, which is the case if it is a multiple of

@@ -159,10 +159,10 @@ INLINE int rewrite_endpoints(context *ctx, int v6, int tcp, struct end src, stru
      * together with the adjacent protocol byte, because a 16-bit load after an 8-bit store would
      * stall the CPU. */
     u16 *hops = (u16 *)(ip + (v6 ? 6 : 8));
-    u16 before = *hops, after = before - swap16(v6 ? 1 : 0x100);
-    *hops = after;
+    const u16 one_hop = swap16(v6 ? 1 : 0x100);
+    *hops -= one_hop;
     if (!v6)
-        *(u16 *)(ip + 10) = delta_apply(*(u16 *)(ip + 10), pseudo + delta16(before, after));
+        *(u16 *)(ip + 10) = delta_apply(*(u16 *)(ip + 10), pseudo + delta16(one_hop, 0));
 #ifdef KOMAINU_XDP
     update_complete_checksum((u16 *)(l4 + L4_CHECKSUM_AT(tcp)), tcp, pseudo + body);
     return 1;
