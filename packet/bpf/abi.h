@@ -52,6 +52,7 @@
 #define HOP_PORT(hop) ((u32)((hop) >> 48) & 0xff)
 /* Length of the outer tunnel headers in bytes, or 0 if packets are not encapsulated. */
 #define HOP_OVERHEAD(hop) ((u32)((hop) >> 58) & 0x3c)
+#define HOP_OVERHEAD_BITS (0x3cULL << 58)
 /* The next hop's MAC address is known. */
 #define HOP_KNOWN (1ULL << 56)
 /* The destination is directly connected. If a route has this flag without HOP_KNOWN, the

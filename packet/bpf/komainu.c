@@ -5,7 +5,8 @@
  * and counters, or punts the unmodified frame to the engine. The only flow state that it manages
  * itself is that of offloaded flows (make.h).
  *
- *   frame ─┬─ other MAC address, other interface, or VLAN tag ──────────────▶ pass
+ *   frame ─┬─ established TCP to a plain IPv4 service ─────── plain.h ──────▶ send
+ *          ├─ other MAC address, other interface, or VLAN tag ──────────────▶ pass
  *          ├─ ARP or neighbour solicitation for our address ── answer.h ────▶ send, punt
  *          ├─ in transit to another node's address ─────────────────────────▶ pass
  *          ├─ TCP, UDP ─┬─ to a service ────────────────────── forward.h ───▶ send, punt, drop
@@ -33,14 +34,7 @@
 #include "answer.h"
 #include "forward.h"
 #include "local.h"
-
-#define ETHERTYPE_IPV4 0x0800
-#define ETHERTYPE_ARP 0x0806
-#define ETHERTYPE_IPV6 0x86dd
-
-/* Means "not decided yet, try the next handler". This program never returns 0 as a verdict, with
- * either XDP or tc. */
-#define NO_VERDICT 0
+#include "plain.h"
 
 /* Passes a frame to both the engine and the host's stack. Only the engine can tell whether it
  * belongs to a service, and otherwise the host must receive or route it. */
@@ -125,7 +119,7 @@ INLINE int handle_ranges(context *ctx, const struct packet *p, u64 plan, u32 how
 
 /* Handles an ordinary TCP or UDP packet addressed to our MAC address. Returns NO_VERDICT for any
  * other packet. */
-INLINE int handle_plain(context *ctx, int v6, struct shared *c, struct cpu *me, u32 in)
+INLINE int handle_tcp_udp(context *ctx, int v6, struct shared *c, struct cpu *me, u32 in)
 {
     struct packet p = {};
     if (unlikely((v6 ? parse_v6(ctx, &p, 0) : parse_v4(ctx, &p, 0)) != PARSED))
@@ -183,14 +177,17 @@ __attribute__((noinline)) u32 find_port(u32 ifindex)
 
 INLINE int handle(context *ctx, u32 ifindex)
 {
+    int verdict = forward_plain(ctx, ifindex);
+    if (verdict != NO_VERDICT)
+        return verdict;
+    /* Keeps the compiler from carrying values of the short path over, which would cost registers. */
+    OPAQUE(ctx);
     u32 zero = 0;
     struct shared *c = map_lookup(&shared, &zero);
     struct cpu *me = this_cpu();
     if (!c || !me)
         return VERDICT_PASS;
-    /* The port number is never a constant. The verifier of Linux 6.1 would check the rest of the
-     * program again for each constant. */
-    u32 in = c->port_hints[ifindex & (PORT_HINTS - 1)] & (MAX_INTERFACES - 1);
+    u32 in = hinted_port(c, ifindex);
     if (unlikely(c->ports[in].ifindex != ifindex)) {
         in = find_port(ifindex);
         if (in >= MAX_INTERFACES)
@@ -212,16 +209,15 @@ INLINE int handle(context *ctx, u32 ifindex)
         return VERDICT_PASS;
     if (type == swap16(ETHERTYPE_ARP))
         return answer_arp(ctx, in);
-    int verdict = NO_VERDICT;
     if (likely(type == swap16(ETHERTYPE_IPV4))) {
         if (likely(to_us))
-            verdict = handle_plain(ctx, 0, c, me, in);
+            verdict = handle_tcp_udp(ctx, 0, c, me, in);
         return likely(verdict != NO_VERDICT) ? verdict : handle_unusual(ctx, in, 0, to_us);
     }
     if (type != swap16(ETHERTYPE_IPV6))
         return VERDICT_PASS;
     if (likely(to_us))
-        verdict = handle_plain(ctx, 1, c, me, in);
+        verdict = handle_tcp_udp(ctx, 1, c, me, in);
     if (unlikely(verdict == NO_VERDICT))
         verdict = handle_unusual(ctx, in, 1, to_us);
     return unlikely(verdict == NO_VERDICT) ? answer_nd(ctx, in) : verdict;

@@ -10,6 +10,10 @@
 #include "state.h"
 #include "verdict.h"
 
+#define ETHERTYPE_IPV4 0x0800
+#define ETHERTYPE_ARP 0x0806
+#define ETHERTYPE_IPV6 0x86dd
+
 #define ETH_LEN 14
 #define IPV4_LEN 20
 #define IPV6_LEN 40
@@ -95,6 +99,16 @@ INLINE enum parsed parse_l4(void *l4, void *end, u32 len, struct packet *p, int 
     return PARSED;
 }
 
+/* Checks an IPv4 header without options. */
+INLINE int has_valid_header_checksum(const u8 *ip)
+{
+    u64 sum = 0;
+#pragma unroll
+    for (int i = 0; i < IPV4_LEN; i += 4)
+        sum += *(u32 *)(ip + i);
+    return is_checksum_valid(sum);
+}
+
 INLINE enum parsed parse_v4(context *ctx, struct packet *p, int detailed)
 {
     void *data = (void *)(long)ctx->data, *end = (void *)(long)ctx->data_end;
@@ -123,11 +137,7 @@ INLINE enum parsed parse_v4(context *ctx, struct packet *p, int detailed)
         return UNUSUAL(PARSED_MALFORMED);
     if (unlikely(header > IPV4_LEN))
         return UNUSUAL(PARSED_OPTIONS);
-    u64 sum = 0;
-#pragma unroll
-    for (int i = 0; i < IPV4_LEN; i += 4)
-        sum += *(u32 *)(ip + i);
-    if (unlikely(!is_checksum_valid(sum)))
+    if (unlikely(!has_valid_header_checksum(ip)))
         return UNUSUAL(PARSED_MALFORMED);
     /* The mask selects the fragment offset and the MF flag, but not DF or the reserved bit. */
     if (unlikely(*(u16 *)(ip + 6) & swap16(0x3fff)))

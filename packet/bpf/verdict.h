@@ -24,6 +24,10 @@ typedef struct __sk_buff context;
 #define VERDICT_DROP 2
 #endif
 
+/* Means "not decided yet, try the next handler". This program never returns 0 as a verdict, with
+ * either XDP or tc. */
+#define NO_VERDICT 0
+
 /* The drop reasons that this program counts. The numbers must match `src/drops.rs`. */
 enum drop {
     DROP_NO_LEASE = 0,
@@ -105,6 +109,13 @@ INLINE const struct port *port_of(struct shared *c, u32 number)
 {
     OPAQUE(number);
     return &c->ports[number & (MAX_INTERFACES - 1)];
+}
+
+/* Returns the probable port number of an interface. The number is never a constant, because the
+ * verifier of Linux 6.1 would check the rest of the program again for each constant. */
+INLINE u32 hinted_port(struct shared *c, u32 ifindex)
+{
+    return c->port_hints[ifindex & (PORT_HINTS - 1)] & (MAX_INTERFACES - 1);
 }
 
 /* drop() and punt() are global functions, so the verifier checks them once instead of at each of

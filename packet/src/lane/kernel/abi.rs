@@ -80,6 +80,10 @@ pub const MAX_INTERFACES: usize = 128;
 const _: () = assert!(MAX_INTERFACES == Port::MAX_INTERFACES && MAX_INTERFACES <= PORT_ANY as usize);
 /// The length of [`Config::port_hints`].
 pub const PORT_HINTS: usize = 256;
+/// The length of [`Config::plain_service_hints`], and the multiplier that spreads services over it.
+pub const PLAIN_HINTS_LOG2: u32 = 9;
+pub const PLAIN_HINTS: usize = 1 << PLAIN_HINTS_LOG2;
+pub const PLAIN_HINT_FACTOR: u32 = 0x9e3779b1;
 /// The number of routing tables in the eBPF program. Each one serves the VIPs whose replies take the
 /// same routes.
 pub const ROUTE_TABLES: u32 = 256;
@@ -231,7 +235,7 @@ plain! {
         networks: [Network; MAX_SUMMARY_NETWORKS],
     }
     /// Global settings of the eBPF program, at the start of `struct shared`.
-    Config as config: 6464 {
+    Config as config: 7488 {
         /// The interfaces, indexed by [`Port`]. Most machines use only the first two, which share a
         /// cache line.
         ports: [PortCell; MAX_INTERFACES],
@@ -266,6 +270,9 @@ plain! {
         /// The probable [`Port`] of each interface index, modulo [`PORT_HINTS`]. The eBPF program
         /// searches `ports` only if the hint is wrong.
         port_hints: [u64; PORT_HINTS],
+        /// One plus the probable position in the VIP table of each service with
+        /// [`ENTRY_IS_PLAIN_SERVICE`], by a hash of its address and port.
+        plain_service_hints: [u16; PLAIN_HINTS],
     }
     /// A key in the VIP hash table, in which the eBPF program looks up a packet's address, port and
     /// protocol.
@@ -697,6 +704,8 @@ pub const ENTRY_HAS_LOCAL_DELIVERY: u16 = 0x1000;
 pub const ENTRY_HAS_ACCESS_LIST: u16 = 0x2000;
 /// The engine may move the service's failed connections to another backend.
 pub const ENTRY_HAS_PASSIVE_CHECKS: u16 = 0x4000;
+/// The short path in `plain.h` may forward the service's established connections.
+pub const ENTRY_IS_PLAIN_SERVICE: u16 = 0x8000;
 
 /// The maximum number of VIPs that can be assigned to the host's own network stack (local
 /// delivery).

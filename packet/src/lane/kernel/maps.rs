@@ -332,6 +332,14 @@ impl BpfMaps {
         }
     }
 
+    /// Writes [`Config::plain_service_hints`]. A wrong hint only costs time.
+    pub(super) fn set_plain_service_hints(&self, hints: &[u16; abi::PLAIN_HINTS]) {
+        let offsets = (std::mem::offset_of!(Config, plain_service_hints)..).step_by(size_of::<u64>());
+        for (at, four) in offsets.zip(hints.chunks(4)) {
+            self.write_config_word(at, four.iter().rev().fold(0, |word, hint| word << 16 | u64::from(*hint)));
+        }
+    }
+
     /// Sets the maximum age of a cached clock reading in nanoseconds. With 0 the eBPF program reads
     /// the clock for every packet. The loader has already set a value that is safe for this
     /// machine.

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::arena::{Arena, ArenaRange};
+use super::plain_services::{is_plain_service, plain_service_hints};
 use super::service_tags::FlowCacheTagAllocator;
 use super::snat_sources::SnatPool;
 use super::vip_table::VipTableLayout;
@@ -407,12 +408,15 @@ impl PlanWriter {
             }
             installed.services_over_capacity += usize::from(tables.is_none());
             let port = interfaces.get(&service.vip).copied().unwrap_or(abi::PORT_ANY);
-            let record = VipEntry {
+            let mut record = VipEntry {
                 service_tag,
                 tick,
                 port,
                 ..vip_entry_for_service(service, number, tables.as_ref())
             };
+            if is_plain_service(service, &record) {
+                record.flags |= abi::ENTRY_IS_PLAIN_SERVICE;
+            }
             if service.last_port.is_none() {
                 entries.push((service_key(service), record));
             } else {
@@ -556,6 +560,7 @@ impl PlanWriter {
             run.start,
             layout.seed,
         ));
+        self.maps.set_plain_service_hints(&plain_service_hints(&layout.cells));
         Ok(run)
     }
 }
