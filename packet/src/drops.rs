@@ -112,8 +112,8 @@ reasons! {
     /// A backend rejected a connection, or answered it too late, and the connection was moved to
     /// another backend.
     Redispatched = "redispatched",
-    /// A backend or its firewall rejected the probe of a connection, which says nothing about the
-    /// connection.
+    /// A backend rejected the probe of a connection, or a firewall answered it. That says nothing about
+    /// the connection.
     ProbeRefused = "probe_refused",
 }
 

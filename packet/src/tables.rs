@@ -285,9 +285,10 @@ impl Service {
     }
 
     /// Returns whether this node may keep new flows away from a backend that is alive. A balancer of an
-    /// active/active group does so if only its own health checks fail.
+    /// active/active group does so if only its own health checks fail, unless the scheduler ties clients to
+    /// backends.
     pub(crate) fn allows_exclusions(&self) -> bool {
-        self.passive_checks || self.all_active
+        self.passive_checks || self.all_active && self.scheduler != Scheduler::SourceIp
     }
 
     /// Returns the position of the backend with this ID in [`Service::backends`].

@@ -50,7 +50,7 @@ impl FlowTracker {
             ![slot.current_backend, slot.previous_table_backend].contains(&Some(backend))
         };
         if sync_round == RESTORED_SYNC_ROUND
-            || service.passive_checks && survives_without_entry(service) && is_unlike_hash()
+            || service.allows_exclusions() && survives_without_entry(service) && is_unlike_hash()
         {
             self.mark_as_moved(service, id);
         }

@@ -44,6 +44,7 @@ use super::select::{BackendSelection, BackendSelector, FlowTracking, SelectionEr
 use super::snat::SnatAllocator;
 use super::snat_port::is_in_ebpf_snat_range;
 use super::syn_table::{SynKind, SynTable};
+use super::teardown::inherited::answers_probe;
 use super::teardown::{ClientOrBackend, ConnectionCloser};
 use super::tunnel_mtu::TunnelPathMtuTable;
 use super::wire_size::{WireSize, validate_offload_metadata};
@@ -804,7 +805,10 @@ impl Pipeline {
         rewrite::set_ipv4_id(frame.bytes, ip, id);
         rewrite::decrement_ttl(frame.bytes, ip);
         self.count_forwarded(number, generation, size, Direction::ToClient);
-        self.observe_start_or_end(frame.bytes, ip, number, Direction::ToClient);
+        // A probe is no client, and would look like one that gets no response.
+        if !answers_probe(frame.bytes, ip) {
+            self.observe_start_or_end(frame.bytes, ip, number, Direction::ToClient);
+        }
         if service.mode == Mode::NatTransparent && service.protocol == Protocol::Tcp && ip.has_payload() {
             self.flows.service_and_backend_states.backend_mut(number).progress.responses += size.packets;
         }

@@ -488,7 +488,8 @@ impl ServiceAndBackendStates {
     pub(crate) fn set_admissions(&mut self, tables: &ForwardingTables, admissions: &HashMap<u32, Admission>) {
         for backend in &mut self.backends {
             let index = self.services[backend.identity.0 as usize].forwarding_table_index;
-            let is_allowed = index.is_some_and(|index| tables.services()[usize::from(index)].allows_exclusions());
+            let is_allowed =
+                index.is_some_and(|index| tables.services()[usize::from(index)].allows_exclusions());
             backend.admission =
                 admissions.get(&backend.identity.1).copied().filter(|_| is_allowed).unwrap_or_default();
         }

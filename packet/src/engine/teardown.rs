@@ -10,7 +10,7 @@
 //! and its SNAT port is not reused. A backend that is unreachable keeps its sessions and their
 //! locks, so the engine keeps trying for [`MAX_CONNECTION_RESET_DURATION`].
 
-mod inherited;
+pub(super) mod inherited;
 pub(crate) mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};

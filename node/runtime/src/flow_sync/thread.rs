@@ -143,9 +143,12 @@ impl FlowSyncWorker {
             !past
         });
         let peers = self.flow_sync_state_machine.peer_statuses(now);
-        let synchronised: Vec<NodeId> = peers.iter().filter(|p| p.caught_up).map(|p| p.node).collect();
-        store_node_ids(&self.shared_state.synced_standbys, synchronised.iter().copied());
-        let affected = self.lost_reports.affected_groups(&self.owned_groups, synchronised);
+        store_node_ids(
+            &self.shared_state.synced_standbys,
+            peers.iter().filter(|p| p.caught_up).map(|p| p.node),
+        );
+        let is_reachable = |node: NodeId| peers.iter().any(|p| p.node == node && p.is_reachable);
+        let affected = self.lost_reports.affected_groups(&self.owned_groups, is_reachable);
         if !affected.is_empty() {
             // The request stays queued if the engine is too busy to confirm it.
             lane.probe_inherited_flows(affected);
@@ -244,6 +247,10 @@ impl FlowSyncWorker {
             }
             Ok(opened) => match AckReport::decode(&opened.plaintext) {
                 Ok(report) => {
+                    // Only a report that completes the handshake makes its sender reachable.
+                    if report.receiver_session == Some(self.encryptor.session_id()) {
+                        self.lost_reports.record_session(report.from, opened.sender_session_id);
+                    }
                     self.flow_sync_state_machine.handle_ack_report(
                         opened.sender_session_id,
                         opened.nonce_counter,

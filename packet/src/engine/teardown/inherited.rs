@@ -8,11 +8,12 @@
 //! | has the connection | an ACK (RFC 5961 §4) | The client ignores it, or resets if it has gone. |
 //! | has none, or has it in TIME_WAIT | a SYN-ACK | The flow counts as reset. |
 //! | is behind a firewall that rejects the SYN | a reset, or nothing | The flow stays. |
+//! | is behind a SYN proxy | a SYN-ACK with a window of 0 | The flow stays. |
 //!
 //! An ACK would be a simpler probe, but connection tracking on the backend leaves an ACK outside the window
 //! untranslated. The host of a container then resets it although the connection is alive.
 //!
-//! The client gets the SYN-ACK too. If a SYN proxy has sent it, the client's answer reopens the flow. In `dsr`
+//! The client gets the SYN-ACK too, so if it still has the connection, its answer reopens the flow. In `dsr`
 //! and `tunnel`, only the client's reset shows that the connection has ended.
 
 use std::collections::BTreeSet;
@@ -42,6 +43,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_PROBES_PER_STEP: usize = 50;
 const FLOW_SLOTS_SCANNED_PER_STEP: usize = 4096;
 const TCP_ACK_OFFSET: usize = 8;
+const TCP_WINDOW_OFFSET: usize = 14;
 
 /// The progress of the probes after a takeover.
 #[derive(Debug)]
@@ -119,7 +121,7 @@ impl Pipeline {
     /// Returns the effect of a backend's segment on the flow `id`. That is `segment`, unless it answers a probe.
     ///
     /// # Errors
-    /// The segment refuses a probe, and must not close the flow.
+    /// A firewall has answered the probe, so the segment must not close the flow.
     #[inline]
     pub(crate) fn interpret_backend_segment(
         &mut self,
@@ -128,22 +130,24 @@ impl Pipeline {
         id: FlowId,
         segment: SegmentKind,
     ) -> Result<SegmentKind, Reason> {
-        let Transport::Tcp { flags, .. } = ip.transport else { return Ok(segment) };
-        let ack = bytes::read_u32(frame, ip.l4_offset + TCP_ACK_OFFSET);
         let flow = self.flows.flow_table.get(id);
-        let answers_probe = flags.ack()
-            && (flags.syn() || flags.rst())
-            && ack & PROBE_SEQUENCE_MASK == PROBE_SEQUENCE_NUMBER + 1
-            && flow.marks().is_inherited()
-            && flow.state() != State::SynSent;
-        if !answers_probe {
+        if !(answers_probe(frame, ip) && flow.marks().is_inherited() && flow.state() != State::SynSent) {
             return Ok(segment);
         }
-        if flags.rst() {
+        if segment == SegmentKind::Rst || bytes::read_u16(frame, ip.l4_offset + TCP_WINDOW_OFFSET) == 0 {
             return Err(Reason::ProbeRefused);
         }
+        let ack = bytes::read_u32(frame, ip.l4_offset + TCP_ACK_OFFSET);
         // The probe has left a half-open connection on the backend.
         self.send_to_backend_of_flow(cx, id, TcpSegmentHeader::reset(ack));
         Ok(SegmentKind::Rst)
     }
+}
+
+/// Returns whether a backend's segment is a SYN-ACK or a reset that acknowledges a probe.
+#[inline]
+pub(crate) fn answers_probe(frame: &[u8], ip: &ParsedIpHeaders) -> bool {
+    matches!(ip.transport, Transport::Tcp { flags, .. } if flags.ack() && (flags.syn() || flags.rst()))
+        && bytes::read_u32(frame, ip.l4_offset + TCP_ACK_OFFSET) & PROBE_SEQUENCE_MASK
+            == PROBE_SEQUENCE_NUMBER + 1
 }

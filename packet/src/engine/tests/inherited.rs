@@ -50,12 +50,21 @@ fn after_takeover(mode: Mode, connections: u16) -> (TestNode, MockOutbox, TestNo
     (owner, outbox, standby)
 }
 
-fn answer(node: &mut TestNode, (src, dst, _, seq): Segment, flags: u8) -> FrameOutcome {
+fn answer(node: &mut TestNode, probe: Segment, flags: u8) -> FrameOutcome {
+    answer_with_window(node, probe, flags, 1000)
+}
+
+fn answer_with_window(
+    node: &mut TestNode,
+    (src, dst, _, seq): Segment,
+    flags: u8,
+    window: u16,
+) -> FrameOutcome {
     let builder = etherparse::PacketBuilder::ethernet2(ROUTER_MAC, INSIDE_MAC);
     let (SocketAddr::V4(from), SocketAddr::V4(to)) = (dst, src) else { panic!() };
     let tcp = builder
         .ipv4(from.ip().octets(), to.ip().octets(), 64)
-        .tcp(from.port(), to.port(), 0, 1000)
+        .tcp(from.port(), to.port(), 0, window)
         .ack(seq + 1);
     let tcp = match flags {
         SYN_ACK => tcp.syn(),
@@ -83,7 +92,12 @@ fn only_a_syn_ack_ends_an_inherited_flow() {
         assert_eq!(probes.iter().map(|probe| probe.2).collect::<Vec<_>>(), [SYN; 4], "{mode:?}");
         answer(&mut node, probes[0], ACK).expect_sent();
         assert_eq!(answer(&mut node, probes[1], RST_ACK), FrameOutcome::Dropped("probe_refused"));
+        assert_eq!(
+            answer_with_window(&mut node, probes[3], SYN_ACK, 0),
+            FrameOutcome::Dropped("probe_refused")
+        );
         answer(&mut node, probes[2], SYN_ACK).expect_sent();
+        assert_eq!(node.counters().backends[0].progress, Default::default(), "a probe counted as a client");
         let (src, dst, _, seq) = probes[2];
         assert_eq!(
             (take_segments(&mut node), open_flows(&node)),
@@ -98,7 +112,7 @@ fn only_a_syn_ack_ends_an_inherited_flow() {
 }
 
 #[test]
-fn connection_behind_a_syn_proxy_stays_because_its_client_answers() {
+fn connection_stays_if_its_client_answers_the_syn_ack() {
     let (_, _, mut node) = after_takeover(Mode::Nat, 1);
     let probes = run_for_ms(&mut node, 4000);
     answer(&mut node, probes[0], SYN_ACK).expect_sent();
