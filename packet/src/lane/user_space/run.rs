@@ -56,9 +56,9 @@ pub const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// The additional time that an installation of forwarding tables may take before the thread counts as
 /// stuck. Every balancer installs the same tables at the same time, so a failover would not help.
 const TABLE_INSTALL_ALLOWANCE: Duration = Duration::from_secs(20);
-/// The events that are applied before and after an installation. The CPUs' quotas keep the events of new flows
-/// below this number.
-const MAX_EVENTS_PER_TABLE_INSTALL: usize = 1 << 16;
+/// The events that are applied at once around an installation, and before all flows are flushed to other nodes.
+/// The CPUs' quotas keep the events of new flows below this number.
+const MAX_EVENTS_PER_BARRIER: usize = 1 << 16;
 /// Minimum interval between two warnings about I/O errors.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between attempts to reopen a socket or to reattach the eBPF program.
@@ -266,6 +266,11 @@ impl EngineThread {
             }
             EngineCommand::FlowSync(request) => {
                 let adds_flows = matches!(request, FlowSyncRequest::ApplyUpdates(..));
+                if let (FlowSyncRequest::QueueDelayedFlows(_), Some(fast_path)) =
+                    (&request, &mut self.fast_path)
+                {
+                    fast_path.apply_flow_events(&mut self.engine, MAX_EVENTS_PER_BARRIER, now);
+                }
                 request.execute(&mut self.engine, now);
                 if adds_flows {
                     self.retry_held_replies(now);
@@ -301,12 +306,12 @@ impl EngineThread {
         // Apply the eBPF program's pending flow events first. The events identify services and
         // backends by number, and a later forwarding plan may reassign those numbers.
         if let Some(fast_path) = &mut self.fast_path {
-            fast_path.apply_flow_events(&mut self.engine, MAX_EVENTS_PER_TABLE_INSTALL, now);
+            fast_path.apply_flow_events(&mut self.engine, MAX_EVENTS_PER_BARRIER, now);
         }
         self.swap_forwarding_tables(tables, now);
         if let Some(fast_path) = &mut self.fast_path {
             let installed = fast_path.install_forwarding_tables(&self.engine, &self.next_hops);
-            fast_path.apply_flow_events(&mut self.engine, MAX_EVENTS_PER_TABLE_INSTALL, now);
+            fast_path.apply_flow_events(&mut self.engine, MAX_EVENTS_PER_BARRIER, now);
             if let Err(e) = installed {
                 self.swap_forwarding_tables(before, now);
                 return Err(e);
