@@ -44,8 +44,8 @@ impl ClosedPortMemory for Vec<AtomicU64> {
 /// The list of reports takes at most 16 MiB, which covers 17,000 connections a second. Beyond that, it loses the
 /// oldest ports.
 const MAX_LISTED_PORTS: usize = 1 << 20;
-/// Old reports are removed for each new one, more than one so that the list shrinks after a burst.
-const REMOVALS_PER_LISTED_PORT: usize = 2;
+/// The most reports that one call removes from the list.
+const MAX_UNLISTED_PER_CALL: usize = 16_384;
 
 /// A reported port, in a form that other nodes understand. Without padding, its time fits into the same 16 bytes.
 #[derive(Clone, Copy, Debug)]
@@ -72,39 +72,44 @@ pub(crate) struct ClosedPorts {
 }
 
 impl ClosedPorts {
-    /// Marks a port for `duration`, but at most for [`TIME_WAIT_TIMEOUT`].
+    /// Marks a port for `duration`, but at most for [`TIME_WAIT_TIMEOUT`]. Returns whether it had no mark.
     pub(super) fn mark(
         &mut self,
         binding: &BackendKey,
         duration: Duration,
         now: BootTime,
         ebpf: Option<&dyn FlowCache>,
-    ) {
+    ) -> bool {
         let memory = self.memory.get_or_insert_with(|| {
             let own = || Box::new((0..CLOSED_PORT_WORDS).map(|_| AtomicU64::new(0)).collect::<Vec<_>>());
             ebpf.and_then(FlowCache::closed_port_memory).unwrap_or_else(|| own())
         });
         let end = ticks(now.plus(duration.min(TIME_WAIT_TIMEOUT))) + 1;
         let (word, shift) = locate(&**memory, binding);
-        if remaining_ticks(word, shift, now).is_none_or(|left| ticks(now) + u64::from(left) < end) {
+        let remaining = remaining_ticks(word, shift, now);
+        if remaining.is_none_or(|left| ticks(now) + u64::from(left) < end) {
             write_mark(word, shift, (end as u16).max(1));
         }
         if self.in_use_until.is_none() {
             memory.set_in_use(true);
         }
         self.in_use_until = self.in_use_until.max(Some(BootTime(end << CLOSED_PORT_TIME_SHIFT)));
+        remaining.is_none()
     }
 
-    /// Adds a port that has just been marked to the list.
+    /// Adds a port that has just got its first mark to the list. Nodes pass their lists back and forth, so a
+    /// repeated report must not be added.
     pub(super) fn list(&mut self, port: ListedPort, now: BootTime) {
-        let tick = ticks(now) as u16;
-        for _ in 0..REMOVALS_PER_LISTED_PORT {
-            let is_full = self.listed.len() >= MAX_LISTED_PORTS;
-            let old =
-                self.listed.pop_front_if(|(_, at)| is_full || tick.wrapping_sub(*at) > MAX_CLOSED_PORT_TICKS);
-            self.unlisted_count += usize::from(old.is_some());
-        }
-        self.listed.push_back((port, tick));
+        let is_full = self.listed.len() >= MAX_LISTED_PORTS;
+        self.unlisted_count += usize::from(self.listed.pop_front_if(|_| is_full).is_some());
+        self.listed.push_back((port, ticks(now) as u16));
+    }
+
+    /// Returns when the oldest report leaves the list.
+    fn oldest_report_expires_at(&self) -> Option<BootTime> {
+        let (newest, (_, tick)) = (ticks(self.in_use_until?), self.listed.front()?);
+        let listed_at = newest - u64::from((newest as u16).wrapping_sub(*tick));
+        Some(BootTime((listed_at + 1) << CLOSED_PORT_TIME_SHIFT).plus(TIME_WAIT_TIMEOUT))
     }
 
     /// Returns up to `count` listed ports from the position `from` on, and the next position unless the list
@@ -142,11 +147,18 @@ impl ClosedPorts {
 
     /// Returns when [`Self::expire`] should be called next.
     pub(super) fn next_deadline(&self) -> Option<BootTime> {
-        self.in_use_until
+        self.in_use_until.into_iter().chain(self.oldest_report_expires_at()).min()
     }
 
-    /// Stops the lookups once all marks have expired.
+    /// Removes old reports, and stops the lookups once all marks have expired.
     pub(super) fn expire(&mut self, now: BootTime) {
+        for _ in 0..MAX_UNLISTED_PER_CALL {
+            if self.oldest_report_expires_at().is_none_or(|at| at > now) {
+                break;
+            }
+            self.listed.pop_front();
+            self.unlisted_count += 1;
+        }
         if self.in_use_until.take_if(|until| *until <= now).is_some()
             && let Some(memory) = &self.memory
         {

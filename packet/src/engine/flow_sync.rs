@@ -425,8 +425,9 @@ impl SyncedFlowImporter<'_> {
             // The connection closed before it was synchronised.
             (None, Some(key)) if service.protocol == Protocol::Tcp => {
                 let ebpf = self.flows.ebpf_flow_cache.as_deref();
-                self.flows.closed_ports.mark(&key, service.idle_timeout, now, ebpf);
-                if let Some(at) = service.snat_addresses.iter().position(|snat| *snat == key.snat_address) {
+                if self.flows.closed_ports.mark(&key, service.idle_timeout, now, ebpf)
+                    && let Some(at) = service.snat_addresses.iter().position(|snat| *snat == key.snat_address)
+                {
                     let (snat_index, snat_port) = (at as u16, key.snat_port);
                     let port =
                         ListedPort { service: service.id, backend, service_port, snat_index, snat_port };

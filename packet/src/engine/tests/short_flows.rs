@@ -88,6 +88,9 @@ fn node_that_starts_after_a_failover_learns_the_ports_of_the_former_owner() {
     let (_, _, mut restarted) = nat_pair();
     full_sync(&second, &mut restarted, 1);
     fail_over(&mut second, &mut restarted);
+    // The list must not grow while the group moves back and forth.
+    full_sync(&restarted, &mut second, 2);
+    assert_eq!(full_sync(&second, &mut restarted, 2).applied, 8000);
     let reused =
         (30_000..31_000).filter(|port| closed.contains(&open_flow(&mut restarted, *port, Mode::Nat).1));
     assert_eq!(reused.count(), 0);
@@ -96,20 +99,24 @@ fn node_that_starts_after_a_failover_learns_the_ports_of_the_former_owner() {
 #[test]
 fn reported_port_is_not_passed_on_once_it_is_reused_or_free() {
     let (mut first, outbox, mut second) = nat_pair();
-    let reused = open_and_close(&mut first, 2000);
-    second.engine.apply_flow_updates_from_peer(&outbox.take(), 1, second.now);
+    let mut report = |second: &mut TestNode, port: u16| {
+        let snat = open_and_close(&mut first, port);
+        second.engine.apply_flow_updates_from_peer(&outbox.take(), 1, second.now);
+        snat
+    };
+    report(&mut second, 2000);
     second.advance_seconds(40);
-    open_and_close(&mut first, 2001);
+    let [reused, _] = [2001, 2002].map(|port| report(&mut second, port));
+    second.advance_seconds(25);
+    open_flow(&mut first, 2001, Mode::Nat);
+    first.engine.sync_delayed_flows();
     second.engine.apply_flow_updates_from_peer(&outbox.take(), 1, second.now);
     fail_over(&mut first, &mut second);
-    second.advance_seconds(25);
-    assert_eq!(open_flow(&mut second, 2000, Mode::Nat).1, reused);
+    assert_eq!(probe_backend_and_source_address(&mut second, 2001).1, reused);
     let (_, _, mut restarted) = nat_pair();
-    // The open flow, and the port of the second connection.
+    // The open flow, and the port of the last connection.
     assert_eq!(full_sync(&second, &mut restarted, 1).applied, 2);
     assert_eq!(restarted.counters().backends[0].active_flows, 1);
-    second.advance_seconds(65);
-    assert_eq!(full_sync(&second, &mut restarted, 2).applied, 1);
 }
 
 #[test]
