@@ -20,7 +20,11 @@ verdicts verdict-test
 healthy-sites healthy-sites
 backend-faults backend-faults
 second-faults second-faults
-chaos chaos
+chaos chaos ROUNDS=1 PEERS=none ARGS=--fresh
+random-faults random-faults
+fault-matrix fault-matrix
+differential differential
+old-kernel platform-test PLATFORMS=debian12
 soak soak
 overload overload
 console console-test
