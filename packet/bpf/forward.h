@@ -196,7 +196,9 @@ INLINE int forward_hashed(context *ctx, int v6, struct shared *c, struct cpu *me
     /* The packet is rewritten now, so it must not be passed to the user-space engine after this
      * point. */
     struct end src = {}, dst = {.address = (const u32 *)b->address, .port = backend_port(b, p->dst_port, ranged)};
-    if (unlikely(!rewrite_request(ctx, v6, p, routed, src, dst, hop, out->mac)))
+    /* Looking the port up again saves a stack slot. */
+    OPAQUE(hop);
+    if (unlikely(!rewrite_request(ctx, v6, p, routed, src, dst, hop, port_of(c, HOP_PORT(hop))->mac)))
         return VERDICT_DROP;
     if (unlikely(f))
         update_last_seen(&f->last_seen, now);

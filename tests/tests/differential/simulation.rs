@@ -581,10 +581,11 @@ impl Simulation {
             },
             schedules_per_datagram: service.scheduler == Scheduler::PerDatagram,
             has_passive_checks: service.passive_checks,
-            has_excluded_backend: service
-                .backends
-                .iter()
-                .any(|b| self.admissions.get(&b.id).is_some_and(|admission| *admission != Admission::Full)),
+            has_excluded_backend: (service.passive_checks
+                || service.all_active && service.scheduler != Scheduler::SourceIp)
+                && service.backends.iter().any(|b| {
+                    self.admissions.get(&b.id).is_some_and(|admission| *admission != Admission::Full)
+                }),
         };
         facts.would_create_flow &= facts.ebpf_creates_flows;
     }

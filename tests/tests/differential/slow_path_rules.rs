@@ -42,7 +42,7 @@ pub struct SlowPathFrameContext<'a> {
     pub schedules_per_datagram: bool,
     /// Whether the service moves connections that a backend does not accept.
     pub has_passive_checks: bool,
-    /// Whether the service has a backend that is excluded or on trial.
+    /// Whether the service allows exclusions, and has a backend that is excluded or on trial.
     pub has_excluded_backend: bool,
 }
 
@@ -114,7 +114,7 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
             }
             _ => false,
         },
-        Punt::Excluded => facts.has_passive_checks && facts.has_excluded_backend && is_syn_or_datagram(ip),
+        Punt::Excluded => facts.has_excluded_backend && is_syn_or_datagram(ip),
         Punt::Unready => false,
     }
 }
