@@ -206,8 +206,11 @@ INLINE int may_answer_probe(context *ctx, int v6, const struct packet *p)
 {
     if (likely(!(p->flags & (TCP_SYN | TCP_RST))))
         return 0;
-    u32 *ack = (void *)(long)ctx->data + ETH_LEN + (v6 ? IPV6_LEN : IPV4_LEN) + 8;
-    return (void *)(ack + 1) <= (void *)(long)ctx->data_end && (swap32(*ack) & PROBE_SEQUENCE_MASK) == PROBE_SEQUENCE_NUMBER + 1;
+    u32 *seq = (void *)(long)ctx->data + ETH_LEN + (v6 ? IPV6_LEN : IPV4_LEN) + 4;
+    if ((void *)(seq + 2) > (void *)(long)ctx->data_end)
+        return 0;
+    u32 number = READ_ONCE(seq[0]), ack = READ_ONCE(seq[1]);
+    return (swap32(p->flags & TCP_ACK ? ack : number) & PROBE_SEQUENCE_MASK) == PROBE_SEQUENCE_NUMBER + 1;
 }
 
 #endif

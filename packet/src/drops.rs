@@ -112,8 +112,7 @@ reasons! {
     /// A backend rejected a connection, or answered it too late, and the connection was moved to
     /// another backend.
     Redispatched = "redispatched",
-    /// A backend rejected the probe of a connection, or a firewall answered it. That says nothing about
-    /// the connection.
+    /// A backend or its firewall answered the probe of a connection in a way that proves nothing.
     ProbeRefused = "probe_refused",
 }
 

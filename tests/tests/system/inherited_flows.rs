@@ -14,20 +14,24 @@ use serde_json::Value;
 use crate::flow_sync::wait_for_flow_sync;
 
 /// Each service's name, mode, address family, backend and port.
-const SERVICES: [(&str, &str, usize, &str, u16); 5] = [
+const SERVICES: [(&str, &str, usize, &str, u16); 6] = [
     ("nat4", "nat", 0, "be1", 9101),
     ("nat6", "nat", 1, "be1", 9102),
     ("container", "nat", 0, "be1", 9103),
     ("transparent", "nat-transparent", 0, "bi1", 9104),
-    ("direct", "dsr", 0, "be1", 9105),
+    ("forgetful", "nat", 0, "be2", 9105),
+    ("direct", "dsr", 0, "be1", 9106),
 ];
 /// The number of connections of each fate, for each service.
 const CONNECTIONS: usize = 8;
 /// The backend of "container" sits behind destination NAT, whose host resets every segment that it cannot track.
 const CONTAINER_RULES: &str = "table ip container { chain ports { type nat hook prerouting priority dstnat; tcp dport 9103 redirect to :9203; }; }";
+/// The backend of "forgetful" gets these rules late, so it does not track the idle connections.
+const FIREWALL_RULES: &str =
+    "table inet firewall { chain in { type filter hook input priority 0; ct state invalid drop; }; }";
 /// Many clients ignore segments for closed connections. In `dsr`, nothing else would show their end.
 const SILENT_CLIENT_RULES: &str = "table inet silent { chain out { type filter hook output priority 0; \
-    tcp dport 9101-9104 tcp flags & rst == rst drop; }; }";
+    tcp dport 9101-9105 tcp flags & rst == rst drop; }; }";
 /// The standby hears nothing of the connections that close in the owner's last moments.
 const LOST_REPORT_RULES: &str =
     "table inet lost { chain in { type filter hook input priority 0; udp dport PORT drop; }; }";
@@ -46,9 +50,9 @@ fn connections_that_closed_around_a_crash_are_forgotten_and_idle_ones_stay() {
     load_nftables_rules(bed.host("be1"), CONTAINER_RULES).unwrap();
     let owner = bed.form_cluster(|lab| {
         let config = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
-        SERVICES.iter().fold(config, |config, &(name, mode, family, _, port)| {
+        SERVICES.iter().fold(config, |config, &(name, mode, family, backend, port)| {
             let mut service = standard::standard_service(lab, name, vip(family), port, "tcp", mode, port);
-            service.backends.truncate(1);
+            service.backends.retain(|(name, _)| name == backend);
             service.health_toml = "type = \"none\"\n".to_owned();
             service.extra_toml = "track_connections = true".to_owned();
             config.with_service(service)
@@ -65,7 +69,9 @@ fn connections_that_closed_around_a_crash_are_forgotten_and_idle_ones_stay() {
             let client =
                 TcpStream::connect_timeout(&SocketAddr::new(vip(*family), *port), RESPONSE_TIMEOUT).unwrap();
             client.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-            (client, listener.accept().unwrap().0)
+            let backend = listener.accept().unwrap().0;
+            backend.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+            (client, backend)
         };
         bed.client().run_in_namespace(|| services.map(connect).collect())
     };
@@ -93,14 +99,16 @@ fn connections_that_closed_around_a_crash_are_forgotten_and_idle_ones_stay() {
         (counts == [CONNECTIONS; SERVICES.len()]).then_some(()).ok_or(format!("{counts:?}"))
     })
     .unwrap();
+    load_nftables_rules(bed.host("be2"), FIREWALL_RULES).unwrap();
     bed.cluster.sigkill(&owner);
     bed.wait_for_owner_other_than(&owner);
 
     wait_for_counts(&bed, CONNECTIONS);
-    // Only a flow that still exists carries the backend's data to a silent client.
     for (mut client, mut backend) in idle {
+        client.write_all(b"x").unwrap();
+        assert_eq!(backend.read(&mut [0]).ok(), Some(1), "{client:?}");
         backend.write_all(b"x").unwrap();
-        assert_eq!(client.read(&mut [0]).unwrap(), 1);
+        assert_eq!(client.read(&mut [0]).ok(), Some(1), "{client:?}");
     }
 }
 

@@ -10,8 +10,10 @@
 //! | is behind a firewall that rejects the SYN | a reset, or nothing | The flow stays. |
 //! | is behind a SYN proxy | a SYN-ACK with a window of 0 | The flow stays. |
 //!
-//! An ACK would be a simpler probe, but connection tracking on the backend leaves an ACK outside the window
-//! untranslated. The host of a container then resets it although the connection is alive.
+//! An ACK precedes the SYN, for the sake of connection tracking on the backend. If that has forgotten an idle
+//! connection, the ACK makes it pick the connection up again. A SYN alone would start a handshake there, and make
+//! the client's data invalid for two minutes. A reset in response to the ACK proves nothing, because the host of a
+//! container resets whatever is outside the window of a tracked connection.
 //!
 //! The client gets the SYN-ACK too, so if it still has the connection, its answer reopens the flow. In `dsr`
 //! and `tunnel`, only the client's reset shows that the connection has ended.
@@ -42,6 +44,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// This amounts to 10,000 probes a second.
 const MAX_PROBES_PER_STEP: usize = 50;
 const FLOW_SLOTS_SCANNED_PER_STEP: usize = 4096;
+const TCP_SEQ_OFFSET: usize = 4;
 const TCP_ACK_OFFSET: usize = 8;
 const TCP_WINDOW_OFFSET: usize = 14;
 
@@ -76,6 +79,11 @@ impl Pipeline {
             .collect();
         let seq = PROBE_SEQUENCE_NUMBER | if probes.round % 2 == 1 { !PROBE_SEQUENCE_MASK } else { 0 };
         for id in &found {
+            self.send_to_backend_of_flow(
+                cx,
+                *id,
+                TcpSegmentHeader { flags: Flags::ACK, seq: seq + 1, ack: seq + 1 },
+            );
             self.send_to_backend_of_flow(cx, *id, TcpSegmentHeader { flags: Flags::SYN, seq, ack: 0 });
             self.counters.count_event(Event::ConnectionProbed);
         }
@@ -121,7 +129,7 @@ impl Pipeline {
     /// Returns the effect of a backend's segment on the flow `id`. That is `segment`, unless it answers a probe.
     ///
     /// # Errors
-    /// A firewall has answered the probe, so the segment must not close the flow.
+    /// The answer proves nothing, so it must not close the flow.
     #[inline]
     pub(crate) fn interpret_backend_segment(
         &mut self,
@@ -144,10 +152,12 @@ impl Pipeline {
     }
 }
 
-/// Returns whether a backend's segment is a SYN-ACK or a reset that acknowledges a probe.
+/// Returns whether a backend's segment is a SYN-ACK or a reset in response to a probe.
 #[inline]
 pub(crate) fn answers_probe(frame: &[u8], ip: &ParsedIpHeaders) -> bool {
-    matches!(ip.transport, Transport::Tcp { flags, .. } if flags.ack() && (flags.syn() || flags.rst()))
-        && bytes::read_u32(frame, ip.l4_offset + TCP_ACK_OFFSET) & PROBE_SEQUENCE_MASK
-            == PROBE_SEQUENCE_NUMBER + 1
+    let Transport::Tcp { flags, .. } = ip.transport else { return false };
+    let follows_probe = |offset: usize| {
+        bytes::read_u32(frame, ip.l4_offset + offset) & PROBE_SEQUENCE_MASK == PROBE_SEQUENCE_NUMBER + 1
+    };
+    (flags.syn() || flags.rst()) && follows_probe(if flags.ack() { TCP_ACK_OFFSET } else { TCP_SEQ_OFFSET })
 }

@@ -25,12 +25,17 @@ fn take_segments(node: &mut TestNode) -> Vec<Segment> {
     std::iter::from_fn(|| node.engine.poll_generated_frame()).map(|frame| parse(&frame.bytes)).collect()
 }
 
+/// Returns the SYN of each probe.
 fn run_for_ms(node: &mut TestNode, ms: u64) -> Vec<Segment> {
     let (end, mut segments) = (node.now.0 + ms * 1_000_000, Vec::new());
     while let Some(due) = node.engine.next_teardown_deadline().filter(|due| due.0 < end) {
         node.now = node.now.max(due);
         node.engine.close_dead_connections(node.now, &node.next_hops);
-        segments.extend(take_segments(node));
+        for probe in take_segments(node).chunks(2) {
+            let (src, dst, _, seq) = probe[1];
+            assert_eq!(probe[0], (src, dst, ACK, seq + 1), "an ACK must precede the SYN");
+            segments.push(probe[1]);
+        }
     }
     node.now.0 = end;
     node.advance_seconds(0);
@@ -62,14 +67,14 @@ fn answer_with_window(
 ) -> FrameOutcome {
     let builder = etherparse::PacketBuilder::ethernet2(ROUTER_MAC, INSIDE_MAC);
     let (SocketAddr::V4(from), SocketAddr::V4(to)) = (dst, src) else { panic!() };
-    let tcp = builder
-        .ipv4(from.ip().octets(), to.ip().octets(), 64)
-        .tcp(from.port(), to.port(), 0, window)
-        .ack(seq + 1);
+    let own_seq = if flags == RST { seq + 1 } else { 0 };
+    let tcp =
+        builder.ipv4(from.ip().octets(), to.ip().octets(), 64).tcp(from.port(), to.port(), own_seq, window);
     let tcp = match flags {
-        SYN_ACK => tcp.syn(),
-        RST_ACK => tcp.rst(),
-        _ => tcp,
+        SYN_ACK => tcp.syn().ack(seq + 1),
+        RST_ACK => tcp.rst().ack(seq + 1),
+        RST => tcp.rst(),
+        _ => tcp.ack(7),
     };
     let mut frame = Vec::new();
     tcp.write(&mut frame, &[]).unwrap();
@@ -91,7 +96,9 @@ fn only_a_syn_ack_ends_an_inherited_flow() {
         let probes = run_for_ms(&mut node, 4000);
         assert_eq!(probes.iter().map(|probe| probe.2).collect::<Vec<_>>(), [SYN; 4], "{mode:?}");
         answer(&mut node, probes[0], ACK).expect_sent();
-        assert_eq!(answer(&mut node, probes[1], RST_ACK), FrameOutcome::Dropped("probe_refused"));
+        for flags in [RST, RST_ACK] {
+            assert_eq!(answer(&mut node, probes[1], flags), FrameOutcome::Dropped("probe_refused"));
+        }
         assert_eq!(
             answer_with_window(&mut node, probes[3], SYN_ACK, 0),
             FrameOutcome::Dropped("probe_refused")
@@ -116,6 +123,7 @@ fn connection_stays_if_its_client_answers_the_syn_ack() {
     let (_, _, mut node) = after_takeover(Mode::Nat, 1);
     let probes = run_for_ms(&mut node, 4000);
     answer(&mut node, probes[0], SYN_ACK).expect_sent();
+    assert_eq!(take_segments(&mut node), [(probes[0].0, probes[0].1, RST, probes[0].3 + 1)]);
     send_from_client(&mut node, 2000, ACK);
     run_for_ms(&mut node, 600_000);
     assert_eq!(open_flows(&node), 1);
