@@ -3,7 +3,7 @@
 #
 #   tests/release.sh [STEP...]    runs these steps, or all of them
 #
-# A step that has passed is not repeated until a file other than a Markdown page changes, so an
+# A step that has passed is not repeated until a file other than documentation changes, so an
 # interrupted run continues where it stopped. The exit status is 0 only if every step has passed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -42,7 +42,7 @@ for step in "$@"; do
         { echo "release.sh: unknown step \"$step\": expected one of $(cut -d ' ' -f 1 <<<"$steps" | xargs)" >&2; exit 2; }
 done
 
-code=$(git ls-files -z --cached --others --exclude-standard --deduplicate -- ':!*.md' | sort -z |
+code=$(git ls-files -z --cached --others --exclude-standard --deduplicate -- ':!*.md' ':!docs' | sort -z |
     { xargs -0 sha256sum 2>/dev/null || true; } | sha256sum | cut -c 1-12)
 results=target/release-test/$code
 mkdir -p "$results"
