@@ -29,6 +29,7 @@ use super::config::MAX_FLOWS;
 use super::counters::EngineCounters;
 use super::flow_tracker::FlowTracker;
 use super::flow_update::{FlowImportCounts, FlowRecord, FlowSnatBinding, FlowUpdate};
+use super::moved_flows::RESTORED_SYNC_ROUND;
 use super::persistence;
 use crate::flow::{
     BackendKey, FlowEntry, FlowId, FlowKey, NewFlow, SegmentKind, SnatReservation, State, SyncStatus,
@@ -310,6 +311,14 @@ impl SyncedFlowImporter<'_> {
             first_segment_kind: SegmentKind::OtherTcp,
             idle_timeout: idle,
         };
+        // What this node has learnt since its start is newer than its saved copy. The saved copy's round
+        // would also make the next sweep remove the flow.
+        if current_round == RESTORED_SYNC_ROUND
+            && (flows.flow_table.find(&new.key).is_some()
+                || backend_side.is_some_and(|key| flows.flow_table.find_by_backend_key(&key).is_some()))
+        {
+            return FlowImportResult::Rejected;
+        }
         if let Some(id) = flows.flow_table.find(&new.key) {
             let known = flows.flow_table.with_keys(id);
             if known.matches_backend_snat_and_state(&new, record.encoded_flow_state) {

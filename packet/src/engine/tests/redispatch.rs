@@ -232,6 +232,28 @@ fn moved_connection_survives_the_idle_timeout_a_failover_and_a_restart() {
 }
 
 #[test]
+fn saved_connection_does_not_displace_the_copy_from_the_owner() {
+    for mode in NAT_MODES {
+        for is_saved_first in [true, false] {
+            let service = service_plan(mode, false, Protocol::Tcp, 3);
+            let (mut owner, _, outbox) = node_with_moved_connection(&service);
+            let saved = owner.engine.moved_flows().into_iter().map(FlowUpdate::Tracked).collect();
+            let mut imports = [(outbox.take(), 1), (saved, RESTORED_SYNC_ROUND)];
+            if is_saved_first {
+                imports.reverse();
+            }
+            let mut standby = TestNode::new(vec![service]);
+            standby.set_lease(false, false);
+            for (updates, round) in imports {
+                standby.engine.apply_flow_updates_from_peer(&updates, round, standby.now);
+            }
+            assert_eq!(standby.engine.sweep_stale_flows(&[GROUP_ID], 1, 0, standby.now), None);
+            assert_eq!(standby.engine.moved_flows(), owner.engine.moved_flows(), "{mode:?}");
+        }
+    }
+}
+
+#[test]
 fn idle_moved_connection_does_not_hold_up_a_drain() {
     let idle_timeout = Duration::from_secs(5);
     let mut service = ServicePlan {
