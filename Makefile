@@ -166,7 +166,7 @@ console-test: ## test the web console in Chromium and with 500 open pages; scree
 	npm install --silent --no-save --prefix target/browser playwright-core@1 axe-core@4
 	$(BUILD_TESTS)
 	NODE_PATH=$(CURDIR)/target/browser/node_modules CHROMIUM=$$(command -v chromium) \
-	  cargo test --package komainu-tests --test system -- --ignored --nocapture console:: management_address::
+	  cargo test --workspace --test system -- --ignored --nocapture console:: management_address::
 
 login-test: ## log in to the console in Chromium, through two OpenID providers, Samba and OpenLDAP; screenshots go to target/login (needs root or sudo)
 	@deploy/setup.sh login
@@ -185,7 +185,7 @@ http-test: ## test HTTP services with Chromium and testssl.sh (needs root or sud
 	npm install --silent --no-save --prefix target/browser playwright-core@1
 	$(BUILD_TESTS)
 	NODE_PATH=$(CURDIR)/target/browser/node_modules CHROMIUM=$$(command -v chromium) \
-	  cargo test --package komainu-tests --test system -- --ignored --nocapture proxy_browser:: acme_dns:: sticky_drain::
+	  cargo test --workspace --test system -- --ignored --nocapture proxy_browser:: acme_dns:: sticky_drain::
 
 recipes-test: ## run the manual's recipes against real database, mail and DNS servers (needs root or sudo)
 	@deploy/setup.sh recipes
@@ -267,7 +267,7 @@ limits-test: ## send the largest request of every kind and shape from every role
 ansible-test: ## run the example Ansible playbooks against a cluster (needs root or sudo)
 	@deploy/setup.sh ansible
 	$(BUILD_TESTS)
-	cargo test --package komainu-tests --test system -- --ignored ansible::
+	cargo test --workspace --test system -- --ignored ansible::
 
 service-test: ## test the systemd service in Debian 12 and 13 containers; ARGS='--release trixie --case reboot'
 	@deploy/setup.sh service
