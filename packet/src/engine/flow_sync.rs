@@ -311,7 +311,7 @@ impl SyncedFlowImporter<'_> {
             first_segment_kind: SegmentKind::OtherTcp,
             idle_timeout: idle,
         };
-        // What this node has learnt since its start is newer than its saved copy. The saved copy's round
+        // A flow that is already in the table is newer than its saved copy. The saved copy's round
         // would also make the next sweep remove the flow.
         if current_round == RESTORED_SYNC_ROUND
             && (flows.flow_table.find(&new.key).is_some()

@@ -88,15 +88,26 @@ fn refused_changes_and_their_dry_runs_send_nothing() {
     site.apply("admin", &config(&refused[0]), true).expect(200, "health_check_fails");
     assert!(site.take_dns_queries() > 0 && site.take_connections() > 0);
 
-    // `Restore` is the only other call with a dry run.
+    // Two other calls have a dry run.
     let schemas = site.schemas();
     let with_dry_run =
         schemas.as_object().unwrap().iter().filter(|(_, s)| s["properties"]["dry_run"].is_object());
-    assert_eq!(with_dry_run.map(|(name, _)| name).collect::<Vec<_>>(), ["ApplyRequest", "RestoreRequest"]);
+    assert_eq!(
+        with_dry_run.map(|(name, _)| name).collect::<Vec<_>>(),
+        ["ApplyRequest", "ManagedServicesSetRequest", "RestoreRequest"]
+    );
     let rarely = SENDING_CHECK.replace(" }", ", interval_ms = 3600000, timeout_ms = 100 }");
     site.apply("admin", &config(&service_with_backend(&lb2, &rarely)), false).expect(200, "");
-    site.apply("admin", &config(WORKING_SERVICE), false).expect(200, "");
+    let mut export: Value =
+        serde_json::from_str(&site.call("admin", "Export", &json!({})).expect(200, "")).unwrap();
+    let mut managed = export["document"]["services"][0].take();
+    (managed["name"], managed["group"], managed["vip"]) =
+        (json!("other"), json!("apps"), json!("192.0.2.110"));
+    let group = "[[group]]\nname = \"apps\"\nvips = [\"192.0.2.110\"]\nsnat = [\"192.0.2.109\"]\nmanaged_by = \"ansible\"\n";
+    site.apply("admin", &(config(WORKING_SERVICE) + group), false).expect(200, "");
     for dry_run in [true, false] {
+        let request = json!({ "group": "apps", "document": { "services": [managed] }, "dry_run": dry_run });
+        site.call("operator", "ManagedServicesSet", &request).expect(403, "needs admin");
         site.call("operator", "Restore", &json!({ "revision": 2, "dry_run": dry_run }))
             .expect(403, "needs admin");
     }

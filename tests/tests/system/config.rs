@@ -216,10 +216,13 @@ fn check_and_run_commands_reject_an_invalid_node_file() {
             &["inside.interfaces", "eth0", "service"],
         ),
         (format!("{good}\n[inside]\ninterfaces = [\"eth2\", \"eth2\"]\n"), &["inside.interfaces", "twice"]),
-        (format!("{good}\n[inside]\ninterfaces = [\"eth2\", \"eth7\"]\n"), &["eth7", "does not exist"]),
         (format!("{good}\n[admin]\nlisten = \"0.0.0.0:7801\"\n"), &["admin", "TLS"]),
         (format!("{good}\n[metrics]\nlisten = \"nowhere\"\n"), &["metrics", "nowhere"]),
     ];
+    // The daemon treats this interface as a link that is down, so only `check` rejects it.
+    let output = check(&cluster, &format!("{good}\n[inside]\ninterfaces = [\"eth2\", \"eth7\"]\n"));
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(output.stdout.contains("eth7") && output.stdout.contains("does not exist"), "{output:?}");
     for (text, words) in cases {
         let output = check(&cluster, &text);
         assert_eq!(output.status.code(), Some(1), "{output:?}\n{text}");
