@@ -805,7 +805,7 @@ impl Pipeline {
         rewrite::set_ipv4_id(frame.bytes, ip, id);
         rewrite::decrement_ttl(frame.bytes, ip);
         self.count_forwarded(number, generation, size, Direction::ToClient);
-        // A probe is no client, and would look like one that gets no response.
+        // The passive checks would count a probe as a client that gets no response.
         if !answers_probe(frame.bytes, ip) {
             self.observe_start_or_end(frame.bytes, ip, number, Direction::ToClient);
         }
