@@ -44,7 +44,7 @@ impl ClosedPortMemory for Vec<AtomicU64> {
 /// The list of reports takes at most 16 MiB, which covers 17,000 connections a second. Beyond that, it loses the
 /// oldest ports.
 const MAX_LISTED_PORTS: usize = 1 << 20;
-/// The most reports that one call removes from the list.
+/// Maximum number of reports that one call removes from the list.
 const MAX_UNLISTED_PER_CALL: usize = 16_384;
 
 /// A reported port, in a form that other nodes understand. Without padding, its time fits into the same 16 bytes.

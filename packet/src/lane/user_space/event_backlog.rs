@@ -104,7 +104,7 @@ impl EngineThread {
             || !self.event_backlog.waiting_frames.is_empty()
     }
 
-    /// Applies as many events as this iteration allows. Returns the time of the oldest one that is left.
+    /// Applies events up to the limit for this iteration. Returns the time of the oldest remaining event.
     fn apply_flow_events(&mut self, now: BootTime) -> Option<BootTime> {
         let (fast_path, remaining) = (self.fast_path.as_mut()?, &mut self.event_backlog.remaining_events);
         *remaining -= fast_path.apply_flow_events(&mut self.engine, *remaining, now);
