@@ -6,8 +6,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The source files and directories of the binary, relative to this crate.
-const SOURCE_PATHS: [&str; 22] = [
+/// The source files and directories of the binary, relative to this crate. The crates below this one are
+/// found automatically.
+const SOURCE_PATHS: [&str; 13] = [
     "../Cargo.lock",
     "../Cargo.toml",
     "../cluster/driver/src",
@@ -20,22 +21,21 @@ const SOURCE_PATHS: [&str; 22] = [
     "../packet/types/src",
     "../proto/komainu",
     "../proto/src",
-    "admin/src",
-    "config/src",
-    "console/src",
-    "health/src",
-    "http/src",
-    "import/src",
-    "runtime/src",
     "src",
-    "system/src",
-    "view/src",
 ];
+/// The only crate below this one that is a separate program.
+const CONTROLLER_DIRECTORY: &str = "kubernetes";
 
 fn main() -> io::Result<()> {
     let mut files = Vec::new();
     for source in SOURCE_PATHS {
         collect_source_files(Path::new(source), &mut files)?;
+    }
+    for entry in fs::read_dir(".")? {
+        let directory = entry?.path();
+        if directory.join("Cargo.toml").is_file() && !directory.ends_with(CONTROLLER_DIRECTORY) {
+            collect_source_files(&directory.join("src"), &mut files)?;
+        }
     }
     files.sort();
     let mut hash = FnvHasher::default();
