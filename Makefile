@@ -34,7 +34,7 @@ BUILD_ARM64 := cargo build --package komainu-node $(FOR_ARM64)
 CONTROLLER := --manifest-path node/kubernetes/Cargo.toml --target-dir $(or $(CARGO_TARGET_DIR),target)
 PLATFORMS ?= debian12,debian13,debian12-arm64,debian13-arm64-16k
 
-.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-ci release-test test-times test-fast test-lanes console-test login-test verdict-test http-test recipes-test applications-test controller controller-test kubernetes-test floating-ip-test second-faults backend-faults diagnosis-test diagnosis-record healthy-sites import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench vlan-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
+.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-ci release-test test-times test-fast test-lanes console-test login-test verdict-test http-test recipes-test applications-test controller controller-test kubernetes-test floating-ip-test active-active-test owner-hook-test second-faults backend-faults diagnosis-test diagnosis-record healthy-sites import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench vlan-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
 
 define HELP
 Try and install
@@ -214,6 +214,16 @@ floating-ip-test: ## test floating IPs for local programs on every data path, an
 	$(BUILD_TESTS)
 	cargo test --workspace --test system -- --include-ignored --nocapture floating_ip:: ten_switchovers_with_bird
 
+active-active-test: ## hold 1000 connections per mode while the balancers of an active/active group fail (needs root or sudo)
+	@deploy/setup.sh test
+	$(BUILD_TESTS)
+	cargo test --workspace --test system -- --ignored --nocapture all_active::
+
+owner-hook-test: ## move the addresses of a mock cloud during random faults, and compare with keepalived (needs root or sudo)
+	@deploy/setup.sh chaos
+	$(BUILD_TESTS)
+	cargo test --workspace --test system -- --ignored --show-output owner_hook::
+
 second-faults: ## check that the last healthy balancer serves after two faults, and compare the gaps with keepalived (needs root or sudo)
 	@deploy/setup.sh chaos
 	$(BUILD_TESTS)
@@ -311,6 +321,7 @@ lint: ## check formatting, run clippy, and run cargo-deny if it is installed
 	cargo fmt --all --check
 	cargo fmt --manifest-path node/kubernetes/Cargo.toml --check
 	clang-format --dry-run --Werror packet/bpf/*.[ch] tests/bpf/*.c
+	tests/release.sh --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy $(CONTROLLER) --all-targets -- -D warnings
 	@if command -v cargo-deny >/dev/null 2>&1; then cargo deny check bans licenses sources && \

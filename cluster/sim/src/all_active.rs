@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "prints the figures of docs/internals/measurements.md"]
+    #[ignore = "benchmark: prints the figures of docs/internals/measurements.md"]
     fn print_heartbeat_and_election_cost_by_cluster_size() {
         for balancers in [2, 4, 8, 16] {
             let mut w = form_all_active_cluster(1, balancers);
