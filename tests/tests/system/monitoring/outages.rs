@@ -68,7 +68,9 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
         alerts.extend(message["alerts"].as_array().unwrap().iter().cloned());
     }
     let is_planned = |alert: &&Value| {
-        ["node_unreachable", "no_standby", "group_assigned"].iter().any(|code| alert["code"] == *code)
+        ["node_unreachable", "no_standby", "no_redundancy", "group_assigned"]
+            .iter()
+            .any(|code| alert["code"] == *code)
             || alert["about"] == "web/be1"
     };
     assert_eq!(alerts.iter().find(is_planned), None, "{alerts:#?}");

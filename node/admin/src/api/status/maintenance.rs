@@ -8,6 +8,8 @@ use komainu_state::Event;
 
 /// The codes of the warnings that a balancer reports when it has no standby.
 const NO_STANDBY_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
+/// The code of the warning that one more failure would end the quorum.
+const NO_REDUNDANCY_WARNING_CODE: &str = "no_redundancy";
 /// The codes of warnings that keep their severity while a node is drained. A drained node runs a
 /// hook when it loses a VIP group. Hook failures therefore still matter.
 const WARNINGS_UNAFFECTED_BY_DRAIN: [&str; 2] = ["hook_failed", "hooks_unavailable"];
@@ -40,6 +42,8 @@ pub(crate) struct Maintenance<'v> {
     drained_balancers: Vec<&'v str>,
     /// The number of balancers that are not under maintenance.
     undrained_balancer_count: usize,
+    /// Whether every node that is not under maintenance can take part in a quorum.
+    other_nodes_can_vote: bool,
 }
 
 impl<'v> Maintenance<'v> {
@@ -49,7 +53,12 @@ impl<'v> Maintenance<'v> {
         let (drained, in_service): (Vec<_>, Vec<_>) = balancers.map(|m| &m.node).partition(|node| {
             state.drained.contains(&node.id) && state.groups.iter().all(|group| group.owner != Some(node.id))
         });
+        let other_nodes_can_vote = view
+            .redundancy
+            .iter()
+            .all(|(id, member)| member.obstacle.is_none() || drained.iter().any(|node| node.id == *id));
         Maintenance {
+            other_nodes_can_vote,
             drained_balancers: drained.into_iter().map(|node| node.name.as_str()).collect(),
             undrained_balancer_count: in_service.len(),
         }
@@ -69,15 +78,17 @@ impl<'v> Maintenance<'v> {
     }
 
     fn is_cause_of_warning(&self, warning: &Warning) -> bool {
-        if WARNINGS_UNAFFECTED_BY_DRAIN.contains(&warning.code.as_str()) {
+        if self.drained_balancers.is_empty() || WARNINGS_UNAFFECTED_BY_DRAIN.contains(&warning.code.as_str())
+        {
             return false;
         }
         let is_drained = |node: &String| self.drained_balancers.contains(&node.as_str());
         let named = warning.details.iter().find(|detail| detail.name == "node").and_then(|d| d.text.as_ref());
-        let is_alone = self.undrained_balancer_count == 1 && !self.drained_balancers.is_empty();
+        let is_alone = self.undrained_balancer_count == 1;
         named.is_some_and(is_drained)
             || (!warning.nodes.is_empty() && warning.nodes.iter().all(is_drained))
             || (is_alone && NO_STANDBY_WARNING_CODES.contains(&warning.code.as_str()))
+            || (self.other_nodes_can_vote && warning.code == NO_REDUNDANCY_WARNING_CODE)
     }
 }
 
@@ -92,8 +103,12 @@ mod tests {
         let severity = |in_service: usize, condition: &Condition, nodes: &[&str]| {
             let nodes = nodes.iter().map(ToString::to_string).collect();
             let mut warning = Warning { nodes, ..condition.to_wire() };
-            Maintenance { drained_balancers: vec!["lb2"], undrained_balancer_count: in_service }
-                .downgrade_warning_caused_by_maintenance(&mut warning);
+            Maintenance {
+                drained_balancers: vec!["lb2"],
+                undrained_balancer_count: in_service,
+                other_nodes_can_vote: true,
+            }
+            .downgrade_warning_caused_by_maintenance(&mut warning);
             warning.level()
         };
         let unreachable = |node: &str| Condition::NodeUnreachable { node: node.to_owned() };

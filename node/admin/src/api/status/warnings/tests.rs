@@ -160,6 +160,21 @@ fn lack_of_a_leader_is_reported_until_one_is_elected() {
 }
 
 #[test]
+fn lost_redundancy_is_expected_only_if_the_absent_node_is_drained() {
+    let severity = |drained: Option<u64>, absent: u64| {
+        let mut view = healthy_view();
+        Arc::make_mut(&mut view.state).drained.extend(drained.map(NodeId));
+        redundancy_of(&mut view, absent).obstacle = Some(VoteObstacle::Unreachable);
+        redundancy_of(&mut view, 1).if_crashed = Some(FailureEffect::NoQuorum);
+        let merged = merge_warnings(&view, &warnings(&view), &[]);
+        merged.into_iter().find(|warning| warning.code == "no_redundancy").unwrap().severity
+    };
+    assert_eq!(severity(Some(2), 2), "info");
+    assert_eq!(severity(Some(2), 3), "warning");
+    assert_eq!(severity(None, 2), "warning");
+}
+
+#[test]
 fn faulty_peer_is_reported_until_it_is_repaired() {
     let healthy = warnings(&healthy_view());
     let faulty = warnings_with(|view| view.members[1].alive = false);
