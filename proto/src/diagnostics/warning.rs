@@ -755,11 +755,11 @@ catalogue! {
 
         /// The VIP is in the subnet of an interface that the node file does not list.
         ///
-        /// List the interface under `[networks]` in the node file, and restart the daemon.
+        /// Correct the VIP, or list the interface under `[networks]` in the node file and restart the daemon.
         VipOnUnlistedInterface "vip_on_unlisted_interface" Warning [vip] { vip: String, group: String, interface: String }
             => format!("VIP {vip} of group {group} is in the subnet of {interface}, which the node file does not \
                  list, so clients cannot reach it there."),
-            format!("List {interface} under [networks] in the node file, and restart the daemon.");
+            format!("Correct the VIP, or list {interface} under [networks] in the node file and restart the daemon.");
 
         /// Komainu cannot follow a routing rule, a route or a VRF that applies to a VIP, or no VIP can
         /// use one of the group's gateways.

@@ -263,7 +263,7 @@ fn unlisted_network_is_reported_and_added_without_an_outage() {
     let status =
         site.bed.cluster.wait_for_status(&owner, CODE, CLUSTER_STATE_WAIT_TIMEOUT, |s| s.has_warning(CODE));
     assert!(!status.unwrap().has_warning("vip_outside_network"));
-    assert!(site.check(&owner).contains("List eth3 under [networks]"), "{}", site.check(&owner));
+    assert!(site.check(&owner).contains("list eth3 under [networks]"), "{}", site.check(&owner));
 
     let connections = site.open_connections(vip);
     let (stop, stopped) = mpsc::channel::<()>();

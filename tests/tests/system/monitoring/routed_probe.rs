@@ -131,7 +131,8 @@ fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     let misplaced = addr::cluster_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
     let group = Group { name: "misplaced".to_owned(), vips: vec![misplaced], ..Group::default() };
     bed.cluster.apply_config("lb1", &routed_vip_config(&bed.cluster.lab).with_group(group)).unwrap();
-    let is_named = |s: &Status| s.has_warning_for_subject("vip_outside_network", &misplaced.to_string());
+    let is_named =
+        |s: &Status| s.has_warning_for_subject("vip_on_unlisted_interface", &misplaced.to_string());
     bed.cluster
         .wait_for_status("wit", "a warning about the misplaced VIP", CLUSTER_STATE_WAIT_TIMEOUT, is_named)
         .unwrap();
