@@ -171,7 +171,7 @@ console-test: ## test the web console in Chromium and with 500 open pages; scree
 login-test: ## log in to the console in Chromium, through two OpenID providers, Samba and OpenLDAP; screenshots go to target/login (needs root or sudo)
 	@deploy/setup.sh login
 	npm install --silent --no-save --prefix target/login playwright-core@1 oidc-provider@8
-	cargo build --workspace --bin komainu
+	$(BUILD_TESTS)
 	$(AS_ROOT) env NODE_PATH=$(CURDIR)/target/login/node_modules CHROMIUM=$$(command -v chromium) PATH="$$PATH" \
 	  tests/login/run.sh target/debug/komainu target/login
 
