@@ -255,9 +255,19 @@ impl RecipeTestFixture {
     /// Makes a server drop the balancers' health checks. Clients come from the SNAT address, so
     /// they still reach the server.
     pub(super) fn block_health_checks(&self, host: &str) {
+        self.filter_health_checks(host, "drop");
+    }
+
+    /// Makes a server refuse the health checks, as if the program that answers them had crashed.
+    pub(super) fn refuse_health_checks(&self, host: &str) {
+        self.filter_health_checks(host, "reject with tcp reset");
+    }
+
+    fn filter_health_checks(&self, host: &str, action: &str) {
         let balancers = format!("{}, {}", self.host_ipv4_address("lb1"), self.host_ipv4_address("lb2"));
-        let chain =
-            format!("type filter hook input priority 0; ip saddr {{ {balancers} }} ip protocol tcp drop;");
+        let chain = format!(
+            "type filter hook input priority 0; ip saddr {{ {balancers} }} ip protocol tcp {action};"
+        );
         self.run_nft(host, &format!("table ip checks {{ chain input {{ {chain} }}; }}"));
     }
 

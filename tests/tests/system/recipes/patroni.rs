@@ -41,11 +41,12 @@ fn database_locks_are_released_and_clients_follow_the_new_primary() {
 
     // Only the health check fails, so the server stays reachable.
     let (_holder, waiter) = hold_lock(&lab);
-    let down = lab.cause_backend_failure("postgres", "pg1", || lab.block_health_checks("srv1"));
+    let down = lab.cause_backend_failure("postgres", "pg1", || lab.refuse_health_checks("srv1"));
     down.assert_event_delay_within("lock released", waiter.join().unwrap(), MAX_LOCK_RELEASE_TIME);
     lab.unblock_health_checks("srv1");
 
     assert_lock_is_released_after_a_partition(&lab);
+    assert_transaction_survives_a_stalled_check(&lab);
 
     let mut idle = open_session_on_primary(&lab);
     let mut transaction = open_session_on_primary(&lab);
@@ -79,6 +80,16 @@ fn assert_reads_use_both_replicas(lab: &RecipeTestFixture) {
         let servers = sessions.iter_mut().map(|session| session.query(SERVER_ADDRESS_SQL));
         require_equal(&servers.collect::<io::Result<BTreeSet<_>>>()?, &replicas)
     });
+}
+
+/// The primary may only be overloaded, and its clients have no other backend.
+fn assert_transaction_survives_a_stalled_check(lab: &RecipeTestFixture) {
+    let (mut holder, waiter) = hold_lock(lab);
+    lab.cause_backend_failure("postgres", "pg1", || lab.block_health_checks("srv1"));
+    std::thread::sleep(MAX_LOCK_RELEASE_TIME);
+    holder.query("COMMIT").expect("the only primary lost its session");
+    waiter.join().unwrap();
+    lab.unblock_health_checks("srv1");
 }
 
 /// The server is unreachable when it is marked down, so it misses the balancer's first TCP reset.
