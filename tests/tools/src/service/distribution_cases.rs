@@ -34,9 +34,12 @@ fn set_up_and_serve(test_env: &ServiceTestEnv) -> Result<()> {
 pub(super) fn check_rpm(test_env: &mut ServiceTestEnv) -> Result<()> {
     let container = &test_env.container;
     replace_debian_package_with(test_env, PackageFormat::OlderRpm)?;
+    // Debian 12's rpm needs this option, and Debian 13's rejects it.
+    let has_option = container.run_shell("rpm --force-debian --version").is_ok();
+    let force = if has_option { "--force-debian" } else { "" };
     // Debian's RPM database does not list the libraries that the package requires.
-    let rpm = |arguments: &str| container.run_shell(&format!("rpm --nodeps {arguments} 2>&1"));
-    let output = rpm("--force-debian --install /srv/new")?;
+    let rpm = |arguments: &str| container.run_shell(&format!("rpm --nodeps {force} {arguments} 2>&1"));
+    let output = rpm("--install /srv/new")?;
     ensure!(output.contains("run \"komainu setup\""), "unexpected output of the installation: {output}");
     set_up_and_serve(test_env)?;
     let socket_group = container.run_shell("stat --format %G /run/komainu/admin.sock")?;
@@ -47,7 +50,7 @@ pub(super) fn check_rpm(test_env: &mut ServiceTestEnv) -> Result<()> {
     let binary = test_env.cluster.binary();
     let newer = build_package(PackageFormat::Rpm, binary, binary, Path::new(CACHE_DIR))?;
     fs::copy(newer, container.host_path("/srv/new"))?;
-    let output = rpm("--force-debian --upgrade /srv/new")?;
+    let output = rpm("--upgrade /srv/new")?;
     let releases = container.run_shell("rpm --query --queryformat '%{RELEASE}' komainu")?;
     ensure!(releases == "1", "the installed releases after the upgrade are: {releases}");
     ensure!(output.contains("was not restarted"), "unexpected output of the upgrade: {output}");
@@ -56,7 +59,7 @@ pub(super) fn check_rpm(test_env: &mut ServiceTestEnv) -> Result<()> {
     container.run_shell("systemctl restart komainu")?;
     test_env.wait_until_served()?;
 
-    rpm("--force-debian --erase komainu")?;
+    rpm("--erase komainu")?;
     let left = container.run_shell("ls /sys/fs/bpf /usr/bin /usr/share/doc; cat /proc/[0-9]*/comm")?;
     ensure!(!left.contains("komainu"), "something remains after the removal: {left}");
     ensure!(user_files()? == files, "the package changed the user's files, which were: {files}");
