@@ -495,14 +495,14 @@ mod tests {
     use super::super::cli::for_each_seed;
     use super::super::event::MAX_BACKLOG_DATAGRAMS;
     use super::*;
-    use crate::rare_faults::{cut_links, partition_leader_together_with_an_owner};
+    use crate::rare_faults::scenario_for;
 
     /// Number of seeds that `cargo test` runs. `make test` runs more.
     const SEED_COUNT: u64 = 200;
 
     /// Checks that the simulator can find bugs: disabling any of these rules is detected within a
     /// few seeds. The tests below cover other rules with targeted scenarios, and
-    /// `make sim MUTATE=1` checks all rules with random seeds.
+    /// `make sim MUTATE=1` checks all rules.
     #[test]
     fn random_runs_detect_disabled_core_rules() {
         for rule in [
@@ -540,24 +540,6 @@ mod tests {
         found.is_some()
     }
 
-    /// The link between the leader and the other balancer is cut. The witness can still reach both.
-    /// The witness then restarts.
-    #[test]
-    fn disabling_start_wait_rule_is_detected() {
-        let run = |seed| {
-            let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
-            cut_links(&mut w, &[1], &[2]);
-            w.run_for((150 + seed * 7) * MS)?;
-            // Cut this link too. Otherwise the leader's next heartbeat would again keep the witness
-            // from voting.
-            cut_links(&mut w, &[1], &[3]);
-            w.kill_node(3);
-            w.start_node(3)?;
-            w.run_for(300 * MS)
-        };
-        assert!(violation_is_detected(SafetyRule::StartWait, 1..=100, run));
-    }
-
     /// An owner is paused together with its clock until another node has taken over its group.
     #[test]
     fn disabling_paused_clock_rule_is_detected() {
@@ -574,68 +556,16 @@ mod tests {
     }
 
     #[test]
-    fn disabling_grant_within_lease_rule_is_detected() {
-        assert!(violation_is_detected(
+    fn fixed_scenarios_detect_disabled_lease_rules() {
+        for rule in [
+            SafetyRule::StartWait,
             SafetyRule::GrantWithinLease,
-            1..=100,
-            partition_leader_together_with_an_owner
-        ));
-    }
-
-    /// Each of three nodes owns a group. The leader steps down while the other two nodes cannot
-    /// reach each other.
-    #[test]
-    fn disabling_retire_first_rule_is_detected() {
-        let run = |seed| {
-            let mut w = form_cluster(seed, &[Role::Balancer; 3], 3)?;
-            let leader = w.leader().ok_or("no leader")?;
-            let others: Vec<u64> = (1..=3).filter(|n| *n != leader).collect();
-            cut_links(&mut w, &others[..1], &others[1..]);
-            w.run_for(100 * MS)?;
-            if let Some(p) = w.node_process(leader) {
-                p.lease_core.lock().update_local_status(|status| status.stepping_down = true);
-            }
-            w.run_for(4_000 * MS)
-        };
-        assert!(violation_is_detected(SafetyRule::RetireFirst, 1..=100, run));
-    }
-
-    /// A group is moved away from an owner that no longer receives the leader's messages.
-    #[test]
-    fn disabling_release_first_rule_is_detected() {
-        let run = |seed| {
-            let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
-            let leader = w.leader().ok_or("no leader")?;
-            let other = (1..=2).find(|n| *n != leader).ok_or("no other balancer")?;
-            w.switchover(leader, "g0", Some(other))?;
-            w.run_for((100 + seed) * MS)?;
-            if w.leader() != Some(leader) || w.group_owner(GroupId(1)) != Some(other) {
-                return Err(format!("n{leader} is no longer the leader, or n{other} does not own the group"));
-            }
-            w.cut_links.insert((leader, other));
-            w.switchover(leader, "g0", Some(leader))?;
-            w.run_for(300 * MS)
-        };
-        assert!(violation_is_detected(SafetyRule::ReleaseFirst, 1..=100, run));
-    }
-
-    /// A daemon exits and restarts, and its monitor process reports the exit late. By then, the
-    /// restarted daemon owns the group again.
-    #[test]
-    fn disabling_one_process_rule_is_detected() {
-        let run = |seed| {
-            let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
-            let owner = w.group_owner(GroupId(1)).ok_or("no owner")?;
-            w.kill_with_death_notice(owner, 1_000 * MS);
-            w.run_for(20 * MS)?;
-            w.start_node(owner)?;
-            // Drop all traffic to the restarted daemon at about the time of the late exit report.
-            // The daemon then keeps answering ARP/ND until its lease expires.
-            w.run_for((940 + seed % 40) * MS)?;
-            w.cut_links.extend((1..=3).filter(|n| *n != owner).map(|n| (n, owner)));
-            w.run_for(300 * MS)
-        };
-        assert!(violation_is_detected(SafetyRule::OneProcess, 1..=100, run));
+            SafetyRule::RetireFirst,
+            SafetyRule::ReleaseFirst,
+            SafetyRule::OneProcess,
+        ] {
+            assert!(violation_is_detected(rule, 1..=100, scenario_for(rule).unwrap()), "{rule:?}");
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use komainu_state::rules::SafetyRule;
 use komainu_state::timing::Timing;
 
 use super::faults::{form_cluster, form_cluster_with_timing};
+use super::readiness::BackendPaths;
 use super::time::MS;
 use super::timing_change::SLOW_TIMING;
 use super::world::World;
@@ -16,19 +17,25 @@ pub(super) type Scenario = fn(u64) -> Result<(), String>;
 pub(super) fn scenario_for(rule: SafetyRule) -> Option<Scenario> {
     match rule {
         SafetyRule::GrantWithinLease => Some(partition_leader_together_with_an_owner),
+        SafetyRule::StartWait => Some(restart_the_witness_during_a_partition),
+        SafetyRule::RetireFirst => Some(retire_a_leader_between_partitioned_owners),
+        SafetyRule::ReleaseFirst => Some(move_a_group_from_a_deaf_owner),
+        SafetyRule::OneProcess => Some(report_an_exit_after_the_restart),
+        SafetyRule::NothingGranted => Some(kill_leader_with_owner_cut_off),
+        SafetyRule::ReadyOwner => Some(cut_balancers_off_from_the_backends),
         SafetyRule::VoterTiming => Some(isolate_leader_that_is_slower_than_its_voters),
         SafetyRule::FreshGrant => Some(halt_an_owner_during_an_election),
-        _ => super::history::scenario_for(rule),
+        _ => super::history::scenario_for(rule).or_else(|| super::second_faults::scenario_for(rule)),
     }
 }
 
-pub(super) fn cut_links(w: &mut World, a: &[u64], b: &[u64]) {
+fn cut_links(w: &mut World, a: &[u64], b: &[u64]) {
     w.cut_links.extend(a.iter().flat_map(|&a| b.iter().flat_map(move |&b| [(a, b), (b, a)])));
 }
 
 /// A partition separates the leader and a group's owner from the majority. The owner still receives
 /// the leader's heartbeats.
-pub(super) fn partition_leader_together_with_an_owner(seed: u64) -> Result<(), String> {
+fn partition_leader_together_with_an_owner(seed: u64) -> Result<(), String> {
     let roles = [Role::Balancer, Role::Balancer, Role::Balancer, Role::Witness, Role::Witness];
     let mut w = form_cluster(seed, &roles, 3)?;
     let leader = w.leader().ok_or("no leader")?;
@@ -36,6 +43,87 @@ pub(super) fn partition_leader_together_with_an_owner(seed: u64) -> Result<(), S
     let rest: Vec<u64> = (1..=5).filter(|n| ![leader, owner].contains(n)).collect();
     cut_links(&mut w, &[leader, owner], &rest);
     w.run_for(400 * MS)
+}
+
+/// The link between the leader and the other balancer is cut. The witness can still reach both.
+/// The witness then restarts.
+fn restart_the_witness_during_a_partition(seed: u64) -> Result<(), String> {
+    let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
+    cut_links(&mut w, &[1], &[2]);
+    w.run_for((150 + seed * 7) * MS)?;
+    // Cut this link too. Otherwise the leader's next heartbeat would again keep the witness
+    // from voting.
+    cut_links(&mut w, &[1], &[3]);
+    w.kill_node(3);
+    w.start_node(3)?;
+    w.run_for(300 * MS)
+}
+
+/// Each of three nodes owns a group. The leader steps down while the other two nodes cannot
+/// reach each other.
+fn retire_a_leader_between_partitioned_owners(seed: u64) -> Result<(), String> {
+    let mut w = form_cluster(seed, &[Role::Balancer; 3], 3)?;
+    let leader = w.leader().ok_or("no leader")?;
+    let others: Vec<u64> = (1..=3).filter(|n| *n != leader).collect();
+    cut_links(&mut w, &others[..1], &others[1..]);
+    w.run_for(100 * MS)?;
+    if let Some(p) = w.node_process(leader) {
+        p.lease_core.lock().update_local_status(|status| status.stepping_down = true);
+    }
+    w.run_for(4_000 * MS)
+}
+
+/// A group is moved away from an owner that no longer receives the leader's messages.
+fn move_a_group_from_a_deaf_owner(seed: u64) -> Result<(), String> {
+    let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
+    let leader = w.leader().ok_or("no leader")?;
+    let other = (1..=2).find(|n| *n != leader).ok_or("no other balancer")?;
+    w.switchover(leader, "g0", Some(other))?;
+    w.run_for((100 + seed) * MS)?;
+    if w.leader() != Some(leader) || w.group_owner(GroupId(1)) != Some(other) {
+        return Err(format!("n{leader} is no longer the leader, or n{other} does not own the group"));
+    }
+    w.cut_links.insert((leader, other));
+    w.switchover(leader, "g0", Some(leader))?;
+    w.run_for(300 * MS)
+}
+
+/// A daemon exits and restarts, and its monitor process reports the exit late. By then, the
+/// restarted daemon owns the group again.
+fn report_an_exit_after_the_restart(seed: u64) -> Result<(), String> {
+    let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
+    let owner = w.group_owner(GroupId(1)).ok_or("no owner")?;
+    w.kill_with_death_notice(owner, 1_000 * MS);
+    w.run_for(20 * MS)?;
+    w.start_node(owner)?;
+    // Drop all traffic to the restarted daemon at about the time of the late exit report.
+    // The daemon then keeps answering ARP/ND until its lease expires.
+    w.run_for((940 + seed % 40) * MS)?;
+    w.cut_links.extend((1..=3).filter(|n| *n != owner).map(|n| (n, owner)));
+    w.run_for(300 * MS)
+}
+
+/// Kills the leader while the next leader cannot reach the owner of a VIP group. That owner holds a
+/// lease from the killed leader. Fails if an invariant is violated.
+pub(super) fn kill_leader_with_owner_cut_off(seed: u64) -> Result<(), String> {
+    let roles = [Role::Balancer, Role::Balancer, Role::Witness, Role::Balancer, Role::Witness];
+    let mut w = form_cluster(seed, &roles, 3)?;
+    let Some(leader) = w.leader().filter(|l| [1, 2, 4].contains(l)) else { return Ok(()) };
+    let others: Vec<u64> = [1, 2, 4].into_iter().filter(|n| *n != leader).collect();
+    for (group, to) in ["g0", "g1", "g2"].into_iter().zip([leader, others[0], others[1]]) {
+        w.switchover(leader, group, Some(to))?;
+    }
+    w.run_for(1_500 * MS)?;
+    w.cut_links.extend([(others[0], others[1]), (others[1], others[0])]);
+    w.run_for(70 * MS)?;
+    w.kill_with_death_notice(leader, MS / 5);
+    w.run_for(1_000 * MS)
+}
+
+/// The seed selects the balancers that lose their path to the backends.
+fn cut_balancers_off_from_the_backends(seed: u64) -> Result<(), String> {
+    let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
+    BackendPaths::new(&mut w).check_random_backend_path_fault(&mut w)?.map_or(Ok(()), Err)
 }
 
 /// The voters restart with a shorter election timeout than the leader's lease, and then lose the leader.

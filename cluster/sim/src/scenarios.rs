@@ -165,26 +165,9 @@ fn leader_death_takes_no_group_from_a_live_owner() {
     }
 }
 
-/// Kills the leader while the next leader cannot reach the owner of a VIP group. That owner holds a
-/// lease from the killed leader. Fails if an invariant is violated.
-fn kill_leader_with_owner_cut_off(seed: u64) -> Result<(), String> {
-    let roles = [Role::Balancer, Role::Balancer, Role::Witness, Role::Balancer, Role::Witness];
-    let mut w = form_test_cluster(seed, &roles, 3);
-    let Some(leader) = w.leader().filter(|l| [1, 2, 4].contains(l)) else { return Ok(()) };
-    let others: Vec<u64> = [1, 2, 4].into_iter().filter(|n| *n != leader).collect();
-    for (group, to) in ["g0", "g1", "g2"].into_iter().zip([leader, others[0], others[1]]) {
-        w.switchover(leader, group, Some(to))?;
-    }
-    w.run_for(1_500 * MS)?;
-    w.cut_links.extend([(others[0], others[1]), (others[1], others[0])]);
-    w.run_for(70 * MS)?;
-    w.kill_with_death_notice(leader, MS / 5);
-    w.run_for(1_000 * MS)
-}
-
 #[test]
 fn new_leader_waits_for_grants_of_dead_leader_to_expire() {
-    let all = || (0..20).try_for_each(kill_leader_with_owner_cut_off);
+    let all = || (0..20).try_for_each(super::rare_faults::kill_leader_with_owner_cut_off);
     assert_eq!(all(), Ok(()));
     let broken = SafetyRule::NothingGranted.run_while_disabled(all);
     assert!(

@@ -126,7 +126,7 @@ impl Cell {
         site::force_survivor(w, &[self.first, self.second]).map(|()| outcome)
     }
 
-    fn run_from_start(&self, seed: u64, verbose: bool) -> (World, Result<Outcome, String>) {
+    pub(super) fn run_from_start(&self, seed: u64, verbose: bool) -> (World, Result<Outcome, String>) {
         let absence_timeout = if self.is_late { SHORT_ABSENCE } else { ABSENCE_TIMEOUT };
         let mut w = self.site.build(seed, absence_timeout);
         w.verbose = verbose;

@@ -8,12 +8,14 @@
 mod cells;
 mod fault;
 mod reboots;
+mod rule_scenarios;
 mod shutdowns;
 mod site;
 mod stories;
 
 pub(super) use cells::enumerate;
 pub(super) use reboots::crash_at_every_step;
+pub(super) use rule_scenarios::scenario_for;
 pub(super) use shutdowns::run_sequences;
 pub use stories::FIRST_SECOND_FAULT_SEED;
 pub(super) use stories::run_story;
