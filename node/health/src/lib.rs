@@ -7,6 +7,7 @@
 //! | [`backend`] | Holds the health state and counters of one backend. |
 //! | [`schedule`] | Decides when each backend is checked. |
 //! | `busy` | Decides whether a backend is busy. |
+//! | `local_delay` | Decides whether this node caused a timeout. |
 //! | [`runtime`] | Provides the threads on which the checks run. |
 //! | [`patterns`] | Validates, compiles and matches regular expressions. |
 //! | [`warnings`] | Derives warnings from the replicated results. |
@@ -15,6 +16,7 @@
 
 pub mod backend;
 mod busy;
+mod local_delay;
 pub mod patterns;
 pub mod probe;
 pub mod rise_fall;

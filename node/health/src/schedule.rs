@@ -43,6 +43,7 @@ use tokio::time::Instant;
 pub use crate::backend::{CheckResultStreak, HealthCallback};
 
 use crate::backend::{CheckStatus, CheckedBackend};
+use crate::local_delay::LocalDelay;
 use crate::probe::{CheckResult, NetworkProber, Outcome, OverloadSign};
 
 /// The maximum number of checks that start per second and CPU. A check takes 50 to 100 µs of CPU
@@ -559,6 +560,7 @@ async fn run_check_task(
     // The total time by which checks have started late. It accumulates only while the backend may
     // be changing between up and down. Later checks start early to make up for this delay.
     let mut late = Duration::ZERO;
+    let mut local_delay = LocalDelay::new(&check);
     loop {
         let due = async {
             if let Some(mut round) = first_round.take() {
@@ -585,15 +587,17 @@ async fn run_check_task(
         let permit = permits.acquire().await.expect("the semaphore is never closed");
         let is_first = begins.take().map(|begins| first_round = Some(begins.subscribe())).is_some();
         let began = Instant::now();
-        let mut probe = common.probe.check(&check);
-        let mut result = match tokio::time::timeout(WAIT_BEFORE_RELEASING_CHECK_PERMIT, &mut probe).await {
-            Ok(result) => result,
-            Err(_) => {
+        let current_check = local_delay.extend_timeout(&check);
+        let mut probe = common.probe.check(&current_check);
+        let result = match local_delay.wait_at_most(WAIT_BEFORE_RELEASING_CHECK_PERMIT, &mut probe).await {
+            Some(result) => result,
+            None => {
                 drop(permit);
-                probe.await
+                local_delay.wait(probe).await
             }
         };
         let took = began.elapsed();
+        let mut result = local_delay.finish_check(result, took);
         let may_be_overloaded = result.overload == Some(OverloadSign::Timeout)
             && lock(&subscribers.backends).values().any(|backend| lock(backend).expects_overload());
         if may_be_overloaded && Box::pin(common.is_host_alive(&check)).await {

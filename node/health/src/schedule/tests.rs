@@ -444,3 +444,60 @@ async fn ping_tells_a_recurring_full_listen_queue_from_a_dead_host() {
         assert_eq!(*lock(&latest), Some(expected));
     }
 }
+
+/// A backend that never responds, or responds at once. This node stalls before it sends each request.
+struct StalledProbe {
+    stall: Duration,
+    responds: bool,
+    check_count: AtomicUsize,
+}
+
+impl Probe for StalledProbe {
+    fn check<'a>(
+        &'a self,
+        check: &'a DeduplicatedCheck,
+    ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
+        Box::pin(async move {
+            self.check_count.fetch_add(1, Ordering::SeqCst);
+            let exchange = async {
+                tokio::time::advance(self.stall).await;
+                sleep_ms(if self.responds { 5 } else { 3_600_000 }).await;
+                CheckResult::passed("fine")
+            };
+            let timeout = Duration::from_millis(check.check_settings.timeout_ms.into());
+            tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| CheckResult::failed("timeout"))
+        })
+    }
+}
+
+/// Returns the number of checks after which a backend that was up is down, unless that takes over a minute.
+async fn checks_until_down(stall_ms: u64, responds: bool) -> Option<usize> {
+    let probe = Arc::new(StalledProbe {
+        stall: Duration::from_millis(stall_ms),
+        responds,
+        check_count: AtomicUsize::new(0),
+    });
+    let down_after = Arc::new(std::sync::OnceLock::new());
+    let (counted, sink) = (probe.clone(), down_after.clone());
+    let report: HealthCallback = Arc::new(move |_: &str, seen: HealthObservation| {
+        if seen.health == Health::Down {
+            sink.get_or_init(|| counted.check_count.load(Ordering::SeqCst));
+        }
+    });
+    let checker = HealthChecker::new(Handle::current(), probe, report, 7);
+    checker.set_targets(vec![CheckTarget { initial_health: Health::Up, ..check_target(1) }]);
+    sleep_ms(60_000).await;
+    down_after.get().copied()
+}
+
+#[tokio::test(start_paused = true)]
+async fn healthy_backend_stays_up_while_this_node_stalls_in_every_check() {
+    assert_eq!(checks_until_down(600, true).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_backend_takes_one_more_check_only_if_this_node_stalls() {
+    for (stall_ms, checks) in [(0, 3), (100, 3), (600, 4), (5000, 4)] {
+        assert_eq!(checks_until_down(stall_ms, false).await, Some(checks), "{stall_ms}");
+    }
+}
