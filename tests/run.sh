@@ -22,7 +22,7 @@ cargo_test=("${cargo_test_with_tools[@]}" --exclude komainu-tools)
 system=("${cargo_test[@]}" --test system -- --exact)
 unit=("${cargo_test[@]}" --no-fail-fast --lib "${core_programs[@]/#/--test=}")
 # The most CPU seconds that the system tests of CI may have in tests/system-tests.tsv.
-ci_budget_seconds=1200
+ci_budget_seconds=900
 # A system test that is not listed there counts with this time.
 unlisted_test_seconds=20
 skipped=("${core[@]}")
