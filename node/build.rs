@@ -23,7 +23,7 @@ const SOURCE_PATHS: [&str; 13] = [
     "../proto/src",
     "src",
 ];
-/// The only crate below this one that is a separate program.
+/// The directory of the Kubernetes controller, which is not part of the binary.
 const CONTROLLER_DIRECTORY: &str = "kubernetes";
 
 fn main() -> io::Result<()> {

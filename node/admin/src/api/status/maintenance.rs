@@ -8,7 +8,7 @@ use komainu_state::Event;
 
 /// The codes of the warnings that a balancer reports when it has no standby.
 const NO_STANDBY_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
-/// The code of the warning that one more failure would end the quorum.
+/// The code of the warning that the cluster would lose its quorum if another node failed.
 const NO_REDUNDANCY_WARNING_CODE: &str = "no_redundancy";
 /// The codes of warnings that keep their severity while a node is drained. A drained node runs a
 /// hook when it loses a VIP group. Hook failures therefore still matter.
