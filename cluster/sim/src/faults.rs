@@ -615,6 +615,7 @@ mod tests {
     /// - 1002: a node that was halted during an election used a grant that had waited in its queue.
     /// - 4545: a full sync from before a peer began to forward counted as a copy of its flows.
     /// - 30012711: the full sync of a former owner that had been halted removed newer flows.
+    /// - 2199023255779: two timelines each created a group with the same ID.
     ///
     /// Seeds that found a bug in the simulator:
     /// - 6000246: grants from a leader with a halted clock were tolerated only if the newer epoch
@@ -626,9 +627,10 @@ mod tests {
     /// - 5920, 7018, 14190: replies sent after the halt, and clocks that had been halted too, were
     ///   accepted as proof of a pause.
     /// - 381: a leader did not count as being in contact with itself.
+    #[rustfmt::skip]
     const REGRESSION_SEEDS: &[u64] = &[
         336, 612, 105, 6_000_246, 6_172_839, 6_065_530, 10_317_324, 959, 5_920, 7_018, 14_190, 26_662,
-        32_620, 381, 1_002, 4_545, 30_012_711,
+        32_620, 381, 1_002, 4_545, 30_012_711, 2_199_023_255_779,
     ];
 
     #[test]

@@ -58,6 +58,8 @@ impl State {
         // Drop the address reservations of other nodes. A reservation normally ends when its node
         // stops answering ARP/ND for the address. A standalone node cannot observe that moment.
         self.held.retain(|h| h.node == node);
+        // A new group starts at epoch 1, so only its ID tells it from a group that another timeline creates.
+        self.ids.group = self.ids.group.max(timeline::log_branch_base_group_id(term));
         for group in &mut self.groups {
             let group = Arc::make_mut(group);
             group.epoch = group.epoch.max(timeline::log_branch_base_ownership_epoch(term));

@@ -1,5 +1,5 @@
-//! Computes the first log index and the base epoch of a timeline. A timeline is the branch of the
-//! Raft log that a node starts in standalone mode (see `komainu_protocol::pair`).
+//! Computes the first log index, the base epoch and the group IDs of a timeline. A timeline is the branch of
+//! the Raft log that a node starts in standalone mode (see `komainu_protocol::pair`).
 
 /// The number of low bits in a Raft log index. The low bits count the entries within one timeline
 /// (a branch of the log history). The high bits identify the timeline.
@@ -8,6 +8,11 @@ const INDEX_BITS_PER_LOG_BRANCH: u32 = 32;
 /// the timeline, a branch of the Raft log history. Few bits suffice because owners rarely change
 /// during a partition, and small numbers keep heartbeats short.
 const EPOCH_BITS_PER_LOG_BRANCH: u32 = 12;
+/// The number of group IDs that each timeline has to itself. It is odd, so that the first groups of nearby
+/// timelines also differ in the low byte of their IDs, which selects the lease and the proxy's address.
+const GROUP_IDS_PER_LOG_BRANCH: u64 = crate::MAX_GROUPS as u64 + 1;
+/// The highest base of group IDs, which leaves IDs to allocate in any timeline.
+const MAX_BASE_GROUP_ID: u64 = u32::MAX as u64 / 2;
 
 /// Returns the first Raft log index of a timeline, the branch of the log history that a node starts
 /// in standalone mode.
@@ -20,6 +25,11 @@ pub(crate) fn log_branch_start_index(timeline: u64) -> u64 {
 /// standalone mode.
 pub fn log_branch_base_ownership_epoch(timeline: u64) -> u64 {
     timeline << EPOCH_BITS_PER_LOG_BRANCH
+}
+
+/// Returns the number after which the IDs of a timeline's new groups begin.
+pub(crate) fn log_branch_base_group_id(timeline: u64) -> u32 {
+    timeline.saturating_mul(GROUP_IDS_PER_LOG_BRANCH).min(MAX_BASE_GROUP_ID) as u32
 }
 
 /// Returns the timeline that an ownership epoch belongs to.

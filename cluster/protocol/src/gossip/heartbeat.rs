@@ -492,7 +492,7 @@ mod tests {
     fn test_heartbeat(ownerships: usize, observations: usize, text: &str) -> Heartbeat {
         let owned: Vec<GroupOwnership> = (0..ownerships)
             .map(|i| GroupOwnership {
-                group: GroupId(300 + i as u32),
+                group: GroupId(20_000 + i as u32),
                 ownership_epoch: (64 << 12) + i as u64,
             })
             .collect();
