@@ -4,9 +4,8 @@
 //! never sees that traffic, so the traffic is lost without any counter.
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -16,10 +15,9 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Announce;
 use komainu_proto::network::same_prefix;
 use komainu_system::lock;
+use komainu_system::tcp_sockets::{self, TcpSocket, TcpState};
 
 const BGP_PORT: u16 = 179;
-/// The state `ESTABLISHED` in `/proc/net/tcp`.
-const TCP_ESTABLISHED: &str = "01";
 /// The shortest and the longest interval between two scans.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(120);
@@ -128,33 +126,13 @@ fn unlisted_uplinks(
 
 /// Returns the established BGP sessions of any routing daemon, from the kernel's list of sockets.
 fn read_bgp_sessions() -> Vec<(IpAddr, IpAddr)> {
-    // The second file is missing if IPv6 is disabled.
-    let files = ["tcp", "tcp6"].map(|name| File::open(format!("/proc/thread-self/net/{name}")));
-    let lines =
-        files.into_iter().flatten().flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
-    lines.filter_map(|line| parse_bgp_session(&line)).collect()
+    tcp_sockets::list().into_iter().flatten().filter_map(as_bgp_session).collect()
 }
 
-/// Parses a line of `/proc/net/tcp` or `/proc/net/tcp6`, if it describes a BGP session.
-fn parse_bgp_session(line: &str) -> Option<(IpAddr, IpAddr)> {
-    let mut columns = line.split_whitespace().skip(1);
-    let (local, peer) = (parse_socket_address(columns.next()?)?, parse_socket_address(columns.next()?)?);
-    let is_bgp = columns.next()? == TCP_ESTABLISHED && [local.port(), peer.port()].contains(&BGP_PORT);
+/// Returns the local and the peer's address, if the socket belongs to a BGP session.
+fn as_bgp_session(TcpSocket { local, peer, state }: TcpSocket) -> Option<(IpAddr, IpAddr)> {
+    let is_bgp = state == TcpState::Established && [local.port(), peer.port()].contains(&BGP_PORT);
     is_bgp.then_some((local.ip(), peer.ip()))
-}
-
-/// Parses an address that consists of hexadecimal 32-bit words in host byte order, and a port.
-fn parse_socket_address(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-    let mut octets = Vec::with_capacity(16);
-    for at in (0..address.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let address = match <[u8; 4]>::try_from(octets.as_slice()) {
-        Ok(v4) => IpAddr::from(v4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets.as_slice()).ok()?).to_canonical(),
-    };
-    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
 /// Holds the warnings about unlisted uplinks.
@@ -262,6 +240,7 @@ mod tests {
 
     #[test]
     fn only_established_sockets_on_the_bgp_port_are_sessions() {
+        let parse_bgp_session = |line: &str| TcpSocket::parse(line).and_then(as_bgp_session);
         let v4 = |port, state| parse_bgp_session(&format!("  3: 020200C0:9C40 010200C0:{port} {state} 0:0"));
         assert_eq!(v4("00B3", "01"), Some((parse_test_ip("192.0.2.2"), parse_test_ip("192.0.2.1"))));
         assert_eq!((v4("00B3", "02"), v4("0050", "01")), (None, None));

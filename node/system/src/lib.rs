@@ -12,6 +12,7 @@ pub mod logging;
 pub mod output_queue;
 pub mod priority;
 pub mod program;
+pub mod tcp_sockets;
 pub mod ticks;
 pub mod trust_store;
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::TestCpuDemand;
 
 use self::site::Site;
@@ -73,6 +73,34 @@ fn live_through_all_steps(mut site: Site, max_gap: Option<Duration>) {
 #[test]
 fn cluster_serves_and_fails_over_after_each_step_of_its_life() {
     live_through_all_steps(Site::set_up_pair(TestCpuDemand::Shared, None), None);
+}
+
+#[test]
+fn restart_does_not_wait_for_connections_that_a_power_loss_has_ended() {
+    let mut site = Site::set_up_pair(TestCpuDemand::Shared, None);
+    let owner = site.owner();
+    let _connection = site.open_idle_connection();
+    site.wait_until_whole();
+    assert!(site.cli(&owner, &["flows", "--backend", &owner]).contains("established"));
+
+    // The lab's kernel survives the power loss, so it must give the socket up before the node returns.
+    site.bed.host(&owner).set_sysctl("ipv4/tcp_orphan_retries", "1").unwrap();
+    site.bed.cluster.lab.unplug_cable(&owner, SERVICE_SEGMENT).unwrap();
+    site.bed.cluster.kill_daemon_and_monitor(&owner);
+    let client = site.bed.client().ipv4_address(SERVICE_SEGMENT).to_string();
+    wait_for("the end of the proxy's socket", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let list = || std::process::Command::new("ss").args(["-Htn", "dst", &client]).output();
+        let sockets =
+            String::from_utf8(site.bed.host(&owner).run_in_namespace(list).unwrap().stdout).unwrap();
+        sockets.is_empty().then_some(()).ok_or(sockets)
+    })
+    .unwrap();
+    site.bed.cluster.lab.plug_cable(&owner, SERVICE_SEGMENT).unwrap();
+    site.start(&owner);
+
+    site.run_and_restart(&owner, &["node", "rename", "east"]);
+    let output = std::fs::read_to_string(site.file(&owner, "rename")).unwrap();
+    assert!(!output.contains("waiting up to"), "{output}");
 }
 
 #[test]

@@ -198,6 +198,15 @@ impl Site {
         self.start(&owner);
     }
 
+    /// Returns an HTTPS connection that has completed one request.
+    pub fn open_idle_connection(&self) -> HttpsConnection {
+        let tls = tls_config_with_ca(&self.bed.cluster.lab.dir().join(CA_FILE));
+        let open = || HttpsConnection::open(HOST_NAME, &tls, CLUSTER_STATE_WAIT_TIMEOUT);
+        let mut connection = self.bed.client().run_in_namespace(open).unwrap();
+        connection.get_and_verify(1, |_| true).unwrap();
+        connection
+    }
+
     fn clients(&self) -> [Box<dyn FnMut() -> bool + Send>; 2] {
         let (tls, timeout) =
             (tls_config_with_ca(&self.bed.cluster.lab.dir().join(CA_FILE)), self.request_timeout);

@@ -77,7 +77,8 @@ pub(crate) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
     };
     // The data path stores a service with several VIPs as several services, one for each VIP.
     let at_vips = service.is_some() && services.len() > 1;
-    let is_filtered = at_vips || backends.as_ref().is_some_and(|b| b.len() > 1);
+    let is_own_proxy = !proxied.is_empty() && backend.as_ref() == Some(&view.node.name);
+    let is_filtered = at_vips || is_own_proxy || backends.as_ref().is_some_and(|b| b.len() > 1);
     let query = FlowsQuery {
         service: service.as_ref().filter(|_| !at_vips).map(|_| services[0].id.0),
         backend: one(backends.as_deref()),
@@ -108,9 +109,13 @@ pub(crate) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
             && !(in_proxies.contains(&f.client) && state.listeners.iter().any(|l| l.id.0 == f.service))
     };
     for owner in owners {
-        let Answer::Flows(answer) = query_node(context, owner, Query::Flows(query.clone())).await? else {
+        let Answer::Flows(mut answer) = query_node(context, owner, Query::Flows(query.clone())).await? else {
             continue;
         };
+        // A truncated answer must not become empty, because that would say that the node can be stopped.
+        if is_own_proxy && answer.flows.len() < MAX_FLOWS as usize {
+            proxy_sessions::remove_flows_without_socket(state, &mut answer.flows).await;
+        }
         let node = node_name(&view, owner);
         let wanted = answer
             .flows

@@ -1,12 +1,15 @@
 //! Lists the connections and requests that are open in the balancers' proxies.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
+use std::net::SocketAddr;
 
 use komainu_cluster::ClusterView;
 use komainu_proto::cluster::{FlowEntry, FlowsAnswer, FlowsQuery, node_answer::Answer, node_query::Query};
 use komainu_runtime::balancer::Balancer;
+use komainu_state::State;
 use komainu_system::saturating_millis;
+use komainu_system::tcp_sockets::{self, TcpState};
 use tonic::Status;
 
 use super::failures::{balancers, is_in_network};
@@ -77,4 +80,29 @@ pub(super) async fn of_cluster(
         }
     }
     Ok(sessions)
+}
+
+/// Removes the established flows to a proxy for which this machine has no socket. A machine that loses
+/// power closes no connection, so the other balancers keep such flows until they time out.
+pub(super) async fn remove_flows_without_socket(state: &State, flows: &mut Vec<FlowEntry>) {
+    let listeners: HashSet<u32> = state.listeners.iter().map(|listener| listener.id.0).collect();
+    let needs_socket = |flow: &FlowEntry| flow.state == "established" && listeners.contains(&flow.service);
+    if !flows.iter().any(needs_socket) {
+        return;
+    }
+    let read_peers = || -> io::Result<HashSet<SocketAddr>> {
+        Ok(tcp_sockets::list()?
+            .filter(|socket| socket.state != TcpState::TimeWait)
+            .map(|socket| socket.peer)
+            .collect())
+    };
+    let Ok(Ok(peers)) = tokio::task::spawn_blocking(read_peers).await else { return };
+    let lacks_socket = |flow: &FlowEntry| {
+        flow.snat
+            .as_ref()
+            .unwrap_or(&flow.client)
+            .parse::<SocketAddr>()
+            .is_ok_and(|peer| !peers.contains(&peer))
+    };
+    flows.retain(|flow| !(needs_socket(flow) && lacks_socket(flow)));
 }
