@@ -61,11 +61,10 @@ impl SlowPathTapDevice {
     pub fn repair(&mut self, snapshot: &NetworkSnapshot) -> Result<(), String> {
         match snapshot.links.iter().find(|link| link.index == self.ifindex) {
             Some(link) if link.admin_up => self.has_been_seen_up = true,
-            _ if !self.has_been_seen_up => {}
+            // Either the snapshot is outdated, or another program was faster than the first snapshot.
+            _ if !self.has_been_seen_up => self.bring_up()?,
             Some(_) => {
-                self.device
-                    .bring_up()
-                    .map_err(|e| format!("failed to bring the device {} up: {e}", self.name))?;
+                self.bring_up()?;
                 tracing::warn!(
                     device = self.name,
                     "another program took this network device down; komainu brought it up again"
@@ -74,5 +73,41 @@ impl SlowPathTapDevice {
             None => return Err(format!("the device {} was deleted: restart the daemon", self.name)),
         }
         Ok(())
+    }
+
+    fn bring_up(&self) -> Result<(), String> {
+        self.device.bring_up().map_err(|e| format!("failed to bring the device {} up: {e}", self.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    fn ip_link(args: &[&str]) -> String {
+        let output = Command::new("ip").arg("link").args(args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    #[test]
+    fn device_is_repaired_although_no_snapshot_has_shown_it_up() {
+        let test = || {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            let (mut device, outdated) = (SlowPathTapDevice::new().unwrap(), NetworkSnapshot::default());
+            assert_eq!(device.repair(&outdated), Ok(()));
+
+            ip_link(&["set", &device.name, "down"]);
+            assert_eq!(device.repair(&outdated), Ok(()));
+            assert!(ip_link(&["show", "up"]).contains(&device.name));
+
+            ip_link(&["delete", &device.name]);
+            assert!(device.repair(&outdated).unwrap_err().contains(&device.name));
+        };
+        std::thread::spawn(test).join().unwrap();
     }
 }
