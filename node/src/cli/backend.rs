@@ -312,6 +312,30 @@ enum DrainProgress {
     Cancelled,
 }
 
+/// What the earlier polls of a drain have shown.
+#[derive(Debug, Default)]
+struct DrainPolls {
+    empty_polls: u32,
+    /// The last flow count above 0. The counters can show that the deadline has closed the flows before the
+    /// queried node's state shows that it has passed.
+    left_before: u64,
+}
+
+impl DrainPolls {
+    /// Returns the flows that were left and whether the deadline has passed, once the drain has finished.
+    fn record(&mut self, progress: &DrainProgress) -> Option<(u64, bool)> {
+        self.empty_polls =
+            if *progress == DrainProgress::InProgress(Some(0)) { self.empty_polls + 1 } else { 0 };
+        match *progress {
+            DrainProgress::DeadlinePassed(left) => return Some((left.max(self.left_before), true)),
+            DrainProgress::InProgress(Some(flows @ 1..)) => self.left_before = flows,
+            DrainProgress::StickySessions => self.left_before = 0,
+            DrainProgress::InProgress(_) | DrainProgress::Cancelled => {}
+        }
+        (self.empty_polls >= ZERO_FLOW_POLLS_UNTIL_DRAINED).then_some((0, false))
+    }
+}
+
 fn drain_progress(state: &StatusResponse, selector: &BackendSelector) -> Result<DrainProgress, CliError> {
     if let BackendSelector::OneBackend(name) = selector {
         status::find_service(&state.services, &name.service)?;
@@ -364,11 +388,8 @@ async fn wait_for_drain(
     output: &Output,
     name: &BackendSelector,
 ) -> Result<(), CliError> {
-    let mut empty_polls = 0;
+    let mut polls = DrainPolls::default();
     let (mut shown, mut has_shown_sticky_sessions) = (None, false);
-    // Keep the last flow count from before the drain deadline. By the time the expiry is visible,
-    // the counters may already have dropped some of those flows.
-    let mut left_before = 0;
     loop {
         let state = status::fetch_cluster_status(client).await?;
         let now = drain_progress(&state, name)?;
@@ -387,25 +408,12 @@ async fn wait_for_drain(
                  --deadline limits the wait"
             ));
         }
-        empty_polls = if now == DrainProgress::InProgress(Some(0)) { empty_polls + 1 } else { 0 };
-        let done = match &now {
-            DrainProgress::InProgress(flows) if empty_polls < ZERO_FLOW_POLLS_UNTIL_DRAINED => {
-                left_before = flows.unwrap_or(left_before);
-                None
-            }
-            DrainProgress::StickySessions => {
-                left_before = 0;
-                None
-            }
-            DrainProgress::InProgress(_) => Some((0, false)),
-            DrainProgress::DeadlinePassed(left) => Some(((*left).max(left_before), true)),
-            DrainProgress::Cancelled => {
-                return Err(CliError::new(format!(
-                    "{name}: the drain was cancelled because the backend was enabled or removed; see `komainu events`"
-                )));
-            }
-        };
-        if let Some((left, expired)) = done {
+        if now == DrainProgress::Cancelled {
+            return Err(CliError::new(format!(
+                "{name}: the drain was cancelled because the backend was enabled or removed; see `komainu events`"
+            )));
+        }
+        if let Some((left, expired)) = polls.record(&now) {
             let (machine, release) = format_safe_to_stop_advice(&state, name);
             let value = serde_json::json!({
                 "backend": name.to_string(), "flows_left": left, "deadline_passed": expired,
@@ -429,6 +437,18 @@ async fn wait_for_drain(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn drain_counts_the_flows_that_vanish_one_poll_before_its_deadline_shows() {
+        use DrainProgress::{DeadlinePassed, InProgress, StickySessions};
+        let result = |last: [DrainProgress; 2]| {
+            let mut polls = DrainPolls::default();
+            [InProgress(Some(17))].iter().chain(&last).find_map(|progress| polls.record(progress))
+        };
+        assert_eq!(result([InProgress(Some(0)), DeadlinePassed(0)]), Some((17, true)));
+        assert_eq!(result([InProgress(Some(0)), InProgress(Some(0))]), Some((0, false)));
+        assert_eq!(result([StickySessions, DeadlinePassed(0)]), Some((0, true)));
+    }
 
     fn sample_status(admin: AdminState, flows: u64, counters_known: bool) -> StatusResponse {
         let backend =
