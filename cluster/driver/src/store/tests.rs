@@ -361,10 +361,19 @@ fn in_memory_tempdir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory")
 }
 
-/// Truncates the files or flips a bit at every offset. The store must then either contain all
-/// acknowledged writes or be moved aside. It must never return partial or altered data.
 #[test]
-fn truncated_or_modified_store_is_intact_or_set_aside() {
+fn truncated_store_is_intact_or_set_aside() {
+    check_damage_at_every_offset(|bytes, at| bytes.truncate(at));
+}
+
+#[test]
+fn modified_store_is_intact_or_set_aside() {
+    check_damage_at_every_offset(|bytes, at| bytes[at] ^= 1 << (at % 8));
+}
+
+/// Damages the files at every offset. The store must then either contain all
+/// acknowledged writes or be moved aside. It must never return partial or altered data.
+fn check_damage_at_every_offset(damage: fn(&mut Vec<u8>, usize)) {
     let (files, expected) = files_after_crash();
     assert!(files.iter().any(|(name, _)| name.ends_with("log/db")), "{files:?}");
     let (mut whole, mut aside) = (0, 0);
@@ -373,34 +382,28 @@ fn truncated_or_modified_store_is_intact_or_set_aside() {
         // representative of the rest.
         let used = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 2).min(bytes.len());
         for at in 0..used {
-            for cut in [true, false] {
-                let mut damaged = bytes.clone();
-                if cut {
-                    damaged.truncate(at);
-                } else {
-                    damaged[at] ^= 1 << (at % 8);
+            let mut damaged = bytes.clone();
+            damage(&mut damaged, at);
+            let dir = in_memory_tempdir();
+            for (j, (name, bytes)) in files.iter().enumerate() {
+                let path = dir.path().join(name);
+                fs::create_dir_all(path.parent().expect("has one")).expect("makes it");
+                fs::write(path, if i == j { &damaged } else { bytes }).expect("writes");
+            }
+            let what = format!("{} damaged at {at}", name.display());
+            let mut opened = open(dir.path()).unwrap_or_else(|e| panic!("{what}: {e}"));
+            match opened.store.load().unwrap_or_else(|e| panic!("{what}: {e}")) {
+                Some(restored) => {
+                    assert_eq!(restored, expected, "{what}");
+                    assert_eq!(opened.quarantined_stores, [], "{what}");
+                    whole += 1;
                 }
-                let dir = in_memory_tempdir();
-                for (j, (name, bytes)) in files.iter().enumerate() {
-                    let path = dir.path().join(name);
-                    fs::create_dir_all(path.parent().expect("has one")).expect("makes it");
-                    fs::write(path, if i == j { &damaged } else { bytes }).expect("writes");
-                }
-                let what = format!("{} {} at {at}", name.display(), if cut { "cut" } else { "changed" });
-                let mut opened = open(dir.path()).unwrap_or_else(|e| panic!("{what}: {e}"));
-                match opened.store.load().unwrap_or_else(|e| panic!("{what}: {e}")) {
-                    Some(restored) => {
-                        assert_eq!(restored, expected, "{what}");
-                        assert_eq!(opened.quarantined_stores, [], "{what}");
-                        whole += 1;
-                    }
-                    None => {
-                        let [aside_at] = opened.quarantined_stores.as_slice() else {
-                            panic!("{what}: nothing set aside")
-                        };
-                        assert!(!aside_at.reason.is_empty(), "{what}");
-                        aside += 1;
-                    }
+                None => {
+                    let [aside_at] = opened.quarantined_stores.as_slice() else {
+                        panic!("{what}: nothing set aside")
+                    };
+                    assert!(!aside_at.reason.is_empty(), "{what}");
+                    aside += 1;
                 }
             }
         }
