@@ -34,7 +34,7 @@ BUILD_ARM64 := cargo build --package komainu-node $(FOR_ARM64)
 CONTROLLER := --manifest-path node/kubernetes/Cargo.toml --target-dir $(or $(CARGO_TARGET_DIR),target)
 PLATFORMS ?= debian12,debian13,debian12-arm64,debian13-arm64-16k
 
-.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test platform-test test-rest test-all test-ci release-test test-times test-fast test-lanes console-test login-test verdict-test http-test recipes-test applications-test controller controller-test kubernetes-test floating-ip-test active-active-test owner-hook-test second-faults backend-faults diagnosis-test diagnosis-record healthy-sites import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench vlan-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
+.PHONY: help help-all life-cycle setup demo docs build install deb dist image test kernel-test kernel-test-beside-build build-kernel-test build-other-tests platform-test test-rest test-all test-ci release-test test-times test-fast test-lanes console-test login-test verdict-test http-test recipes-test applications-test controller controller-test kubernetes-test floating-ip-test active-active-test owner-hook-test second-faults backend-faults diagnosis-test diagnosis-record healthy-sites import-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench vlan-bench size overload chaos random-faults fault-matrix soak sim model differential fuzz lines clean
 
 define HELP
 Try and install
@@ -134,7 +134,21 @@ test-rest: ## run the tests that `make test` leaves out (needs root or sudo)
 	TEST_PROFILE=dev TEST_SCOPE=$(TEST_SCOPE) SEEDS=$(TEST_SEEDS) tests/run.sh rest
 
 test-all: TEST_PROFILE = dev
-test-all: test kernel-test test-rest controller-test ## run every test that is not a long run
+test-all: kernel-test-beside-build test test-rest controller-test ## run every test that is not a long run
+
+# The kernel test occupies one CPU for minutes, so the other tests are compiled meanwhile.
+kernel-test-beside-build:
+	@deploy/setup.sh test
+	$(MAKE) --no-print-directory --jobs=2 kernel-test build-other-tests
+
+# An empty MAKEFLAGS keeps cargo from looking for make's job server.
+build-kernel-test:
+	@deploy/setup.sh vm
+	MAKEFLAGS= cargo build --workspace --bin komainu --bin vm --test golden
+
+build-other-tests: build-kernel-test
+	MAKEFLAGS= TEST_PROFILE=dev nice tests/run.sh build
+	MAKEFLAGS= nice cargo test --no-run --locked $(CONTROLLER)
 
 test-ci: TEST_SCOPE = ci
 test-ci: TEST_SEEDS = 300
@@ -290,9 +304,7 @@ vm-test: ## test failover with QEMU VMs that are paused, reset and killed; ARGS=
 	$(AS_ROOT) target/debug/vm $(ARGS)
 	$(if $(ARGS),,cargo test --workspace --test linux_tunnels -- --ignored)
 
-kernel-test: ## test every feature on Debian 12's kernel in QEMU, on the default data path (needs root or sudo)
-	@deploy/setup.sh vm
-	cargo build --workspace --bin komainu --bin vm --test golden
+kernel-test: build-kernel-test ## test every feature on Debian 12's kernel in QEMU, on the default data path (needs root or sudo)
 	$(AS_ROOT) target/debug/vm --platforms debian12 --lanes tc
 
 platform-test: ## test every feature on every platform and data path in QEMU; PLATFORMS=debian13 ARGS='--lanes xdp'

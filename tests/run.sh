@@ -4,6 +4,7 @@
 #   tests/run.sh unit    unit and property tests
 #   tests/run.sh core    unit and property tests, and the system tests in tests/core.txt
 #   tests/run.sh rest    all other tests, including the simulator
+#   tests/run.sh build   only compiles the tests of `core` and `rest`
 #
 # With TEST_SCOPE=ci, the rest leaves out the system tests that tests/system-tests.tsv keeps for a release.
 #
@@ -48,6 +49,17 @@ list_system_tests() {
     "${system[@]}" --list "$@" 2>/dev/null | sed -n 's/: test$//p' | sort
 }
 
+# Compiles all tests, and lists the test programs of the rest in `programs`.
+build_all() {
+    mapfile -t programs < <(
+        cargo metadata --no-deps --format-version 1 |
+            jq -r '.packages[].targets[] | select(.kind == ["test"]) | .name' |
+            grep -vxFf <(printf '%s\n' system compat linux_tunnels "${core_programs[@]}")
+    )
+    "${cargo_test_with_tools[@]}" --no-run --lib --bin sim "${core_programs[@]/#/--test=}" "${programs[@]/#/--test=}" \
+        --test system --test compat
+}
+
 # Runs the simulator, and builds the previous release for the upgrade test. Both need only CPU time.
 # The build comes last, because it holds the lock that cargo needs to start the system tests.
 run_untimed_work() {
@@ -79,13 +91,11 @@ case "${1:-}" in
         "${unit[@]}" || status=$?
         "${system[@]}" "${core[@]}" || status=$?
         ;;
+    build)
+        build_all
+        ;;
     rest)
-        mapfile -t programs < <(
-            cargo metadata --no-deps --format-version 1 |
-                jq -r '.packages[].targets[] | select(.kind == ["test"]) | .name' |
-                grep -vxFf <(printf '%s\n' system compat linux_tunnels "${core_programs[@]}")
-        )
-        "${cargo_test[@]}" --no-run --lib --bin sim "${programs[@]/#/--test=}" --test system --test compat
+        build_all
         [ "${TEST_SCOPE:-all}" = all ] || limit_to_ci_budget || status=$?
         if [ "$(id -u)" = 0 ]; then
             # The tests leave part of the CPU time unused. Unlike `&`, a pipeline lets
@@ -104,7 +114,7 @@ case "${1:-}" in
         "${cargo_test_with_tools[@]}" --lib -- bench:: soak:: vm:: || status=$?
         ;;
     *)
-        echo "usage: tests/run.sh unit|core|rest" >&2
+        echo "usage: tests/run.sh unit|core|rest|build" >&2
         status=2
         ;;
 esac

@@ -152,24 +152,29 @@ fn report_healthy(site: &Site, _: &str) -> Result<()> {
 
 fn move_refused_connections(site: &Site, _: &str) -> Result<()> {
     site.guest.run("komainu apply --yes -f /machine/refusing.toml")?;
+    let mut pending: Vec<(SocketAddr, String)> = Vec::new();
     for (family, (mode, port)) in [0, 1].into_iter().flat_map(|family| REFUSING_SERVICES.map(|s| (family, s)))
     {
         wait_until_served(site, vip(family), port)?;
-        let (target, backend) = ((vip(family), port).into(), format!("refusing-{mode}-{family}/closed"));
-        let mut failures = Vec::new();
-        wait(&format!("the exclusion of {backend}"), || {
-            // The refusals of one client address must last for some seconds, and a query of the status is
-            // slow in an emulated machine. The requests therefore come first, in several batches.
-            for _ in 0..REQUEST_BATCHES_FOR_EXCLUSION {
-                failures.extend(http::send_requests(site.client(), target, 10, CONDITION_TIMEOUT).failures);
-                std::thread::sleep(Duration::from_secs(1));
-            }
-            let is_excluded = status(site)?.has_warning_for_subject("backend_excluded", &backend);
-            ensure!(is_excluded, "it still gets clients");
-            Ok(())
-        })?;
-        ensure!(failures.is_empty(), "clients of {target} failed: {failures:?}");
+        pending.push(((vip(family), port).into(), format!("refusing-{mode}-{family}/closed")));
     }
+    let mut failures = Vec::new();
+    wait("the exclusion of the refusing backends", || {
+        // The refusals of one client address must last for some seconds, and a query of the status is
+        // slow in an emulated machine. The requests therefore come first, in several batches.
+        for _ in 0..REQUEST_BATCHES_FOR_EXCLUSION {
+            for &(target, _) in &pending {
+                let counts = http::send_requests(site.client(), target, 10, CONDITION_TIMEOUT);
+                failures.extend(counts.failures.into_iter().map(|failure| (target, failure)));
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        let status = status(site)?;
+        pending.retain(|(_, backend)| !status.has_warning_for_subject("backend_excluded", backend));
+        ensure!(pending.is_empty(), "these backends still get clients: {pending:?}");
+        Ok(())
+    })?;
+    ensure!(failures.is_empty(), "clients failed: {failures:?}");
     site.guest.run("komainu apply --yes -f /machine/services.toml").map(drop)
 }
 
