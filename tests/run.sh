@@ -18,10 +18,17 @@ cd "$(dirname "$0")/.."
 mapfile -t core < <(grep -v '^#' tests/core.txt)
 # Test programs that belong to the core. Any other program belongs to the rest.
 core_programs=(golden surface examples manual)
+# Unit tests that belong to the rest, because each fills the whole range of SNAT ports.
+slow_unit_tests=(
+    closed_flows_are_evicted_when_snat_ports_run_out
+    new_owner_reuses_the_oldest_ports_if_nearly_all_are_marked
+    snat_port_is_not_reused_during_time_wait
+    snat_port_shortage_removes_only_flows_that_are_closed_and_quiet
+)
 cargo_test_with_tools=(cargo test --workspace --profile "${TEST_PROFILE:-dev}")
 cargo_test=("${cargo_test_with_tools[@]}" --exclude komainu-tools)
 system=("${cargo_test[@]}" --test system -- --exact)
-unit=("${cargo_test[@]}" --no-fail-fast --lib "${core_programs[@]/#/--test=}")
+unit=("${cargo_test[@]}" --no-fail-fast --lib "${core_programs[@]/#/--test=}" -- "${slow_unit_tests[@]/#/--skip=}")
 # The most CPU seconds that the system tests of CI may have in tests/system-tests.tsv.
 ci_budget_seconds=900
 # A system test that is not listed there counts with this time.
@@ -60,11 +67,12 @@ build_all() {
         --test system --test compat
 }
 
-# Runs the simulator, and builds the previous release for the upgrade test. Both need only CPU time.
+# Runs the simulator and the slow unit tests, and builds the previous release. All need only CPU time.
 # The build comes last, because it holds the lock that cargo needs to start the system tests.
 run_untimed_work() {
     local status=0
     "${cargo_test[@]}" --bin sim || status=$?
+    "${cargo_test[@]}" --lib -- "${slow_unit_tests[@]}" || status=$?
     tests/golden/build.sh newest || status=$?
     return "$status"
 }
