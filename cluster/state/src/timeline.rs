@@ -10,9 +10,9 @@ const INDEX_BITS_PER_LOG_BRANCH: u32 = 32;
 const EPOCH_BITS_PER_LOG_BRANCH: u32 = 12;
 /// The number of group IDs that each timeline has to itself. It is odd, so that the first groups of nearby
 /// timelines also differ in the low byte of their IDs, which selects the lease and the proxy's address.
-const GROUP_IDS_PER_LOG_BRANCH: u64 = crate::MAX_GROUPS as u64 + 1;
-/// The highest base of group IDs, which leaves IDs to allocate in any timeline.
-const MAX_BASE_GROUP_ID: u64 = u32::MAX as u64 / 2;
+const GROUP_IDS_PER_LOG_BRANCH: u64 = 9;
+/// The highest base of group IDs. The largest heartbeat has room only for IDs of two bytes, which end at 16,383.
+const MAX_BASE_GROUP_ID: u64 = 15_000;
 
 /// Returns the first Raft log index of a timeline, the branch of the log history that a node starts
 /// in standalone mode.
@@ -28,7 +28,7 @@ pub fn log_branch_base_ownership_epoch(timeline: u64) -> u64 {
 }
 
 /// Returns the number after which the IDs of a timeline's new groups begin.
-pub(crate) fn log_branch_base_group_id(timeline: u64) -> u32 {
+pub fn log_branch_base_group_id(timeline: u64) -> u32 {
     timeline.saturating_mul(GROUP_IDS_PER_LOG_BRANCH).min(MAX_BASE_GROUP_ID) as u32
 }
 

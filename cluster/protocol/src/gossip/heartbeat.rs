@@ -492,7 +492,7 @@ mod tests {
     fn test_heartbeat(ownerships: usize, observations: usize, text: &str) -> Heartbeat {
         let owned: Vec<GroupOwnership> = (0..ownerships)
             .map(|i| GroupOwnership {
-                group: GroupId(20_000 + i as u32),
+                group: GroupId(komainu_state::timeline::log_branch_base_group_id(u64::MAX) + 1000 + i as u32),
                 ownership_epoch: (64 << 12) + i as u64,
             })
             .collect();
