@@ -86,7 +86,7 @@ fn restart_does_not_wait_for_connections_that_a_power_loss_has_ended() {
     // The lab's kernel survives the power loss, so it must give the socket up before the node returns.
     site.bed.host(&owner).set_sysctl("ipv4/tcp_orphan_retries", "1").unwrap();
     site.bed.cluster.lab.unplug_cable(&owner, SERVICE_SEGMENT).unwrap();
-    site.bed.cluster.kill_daemon_and_monitor(&owner);
+    site.cut_power(&owner);
     let client = site.bed.client().ipv4_address(SERVICE_SEGMENT).to_string();
     wait_for("the end of the proxy's socket", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let list = || std::process::Command::new("ss").args(["-Htn", "dst", &client]).output();
