@@ -340,7 +340,8 @@ pub(crate) fn run_ebpf_preflight_checks(
             if !supports_native_xdp(driver) {
                 let message = format!(
                     "the driver ({}) is not known to support native XDP: the program would run in \
-                     mode \"generic\", which is slower than lane = \"tc\"",
+                     mode \"generic\", which is slower than lane = \"tc\". Packets that an interface in mode \
+                     \"native\" forwards to this one are lost, so use \"tc\" if there is such an interface",
                     if driver.is_empty() { "unknown" } else { driver }
                 );
                 findings.push(PreflightFinding::new(Severity::Warn, Some(name), message));
