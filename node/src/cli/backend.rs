@@ -312,7 +312,7 @@ enum DrainProgress {
     Cancelled,
 }
 
-/// What the earlier polls of a drain have shown.
+/// The results of the earlier polls of a drain.
 #[derive(Debug, Default)]
 struct DrainPolls {
     empty_polls: u32,
