@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
-use komainu_tests::TestCpuDemand;
+use komainu_tests::{GROUP_NAME, TestCpuDemand};
 
 use self::site::Site;
 
@@ -79,19 +79,31 @@ fn cluster_serves_and_fails_over_after_each_step_of_its_life() {
 fn restart_does_not_wait_for_connections_that_a_power_loss_has_ended() {
     let mut site = Site::set_up_pair(TestCpuDemand::Shared, None);
     let owner = site.owner();
-    let _connection = site.open_idle_connection();
-    site.wait_until_whole();
-    assert!(site.cli(&owner, &["flows", "--backend", &owner]).contains("established"));
+    // The other balancer's proxy takes the connections until the owner's proxy is ready.
+    let mut connection = wait_for("a connection to the owner's proxy", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let connection = site.open_idle_connection();
+        let sockets = site.client_sockets(&owner);
+        if sockets.contains("ESTAB") { Ok(connection) } else { Err(sockets) }
+    })
+    .unwrap();
+    // The owner tracks a connection to its own proxy only if the choice of the proxy has changed.
+    for next_owner in [&site.bed.other_balancer(&owner), &owner] {
+        site.cli(&owner, &["switchover", GROUP_NAME, "--to", next_owner]);
+        wait_for("a tracked connection", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            connection.get_and_verify(1, |_| true).unwrap();
+            let flows = site.cli(&owner, &["flows", "--backend", &owner]);
+            flows.contains("established").then_some(()).ok_or(flows)
+        })
+        .unwrap();
+        site.wait_until_whole();
+    }
 
     // The lab's kernel survives the power loss, so it must give the socket up before the node returns.
     site.bed.host(&owner).set_sysctl("ipv4/tcp_orphan_retries", "1").unwrap();
     site.bed.cluster.lab.unplug_cable(&owner, SERVICE_SEGMENT).unwrap();
     site.cut_power(&owner);
-    let client = site.bed.client().ipv4_address(SERVICE_SEGMENT).to_string();
     wait_for("the end of the proxy's socket", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let list = || std::process::Command::new("ss").args(["-Htn", "dst", &client]).output();
-        let sockets =
-            String::from_utf8(site.bed.host(&owner).run_in_namespace(list).unwrap().stdout).unwrap();
+        let sockets = site.client_sockets(&owner);
         sockets.is_empty().then_some(()).ok_or(sockets)
     })
     .unwrap();

@@ -219,6 +219,13 @@ impl Site {
         connection
     }
 
+    /// Returns the kernel's list of the TCP connections between `host` and the client.
+    pub fn client_sockets(&self, host: &str) -> String {
+        let client = self.bed.client().ipv4_address(SERVICE_SEGMENT).to_string();
+        let list = || Command::new("ss").args(["-Htn", "dst", &client]).output();
+        String::from_utf8(self.bed.host(host).run_in_namespace(list).unwrap().stdout).unwrap()
+    }
+
     fn clients(&self) -> [Box<dyn FnMut() -> bool + Send>; 2] {
         let (tls, timeout) =
             (tls_config_with_ca(&self.bed.cluster.lab.dir().join(CA_FILE)), self.request_timeout);
