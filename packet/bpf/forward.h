@@ -57,12 +57,14 @@ enum action {
 /* Checks whether a client's packet can be sent to `hop` through `port`. Returns 0 if it can, and
  * otherwise the verdict. If the packet changes the state of a flow (`changes`), it is punted even
  * when there is no route, so that the engine sees the change. */
-INLINE int check_egress(u32 in, u64 hop, const struct port *port, u32 largest, int routed, int changes)
+INLINE int check_egress(struct shared *c, u32 in, u64 hop, const struct port *port, u32 largest, int routed, int changes)
 {
     if (unlikely(!(hop & HOP_KNOWN)))
         return hop & HOP_NONE && !changes ? drop(DROP_NO_ROUTE) : punt(in, PUNT_NEIGHBOUR);
     if (!routed && unlikely(!(hop & HOP_ON_LINK)))
         return drop(DROP_OFF_LINK);
+    if (unlikely(!can_transmit(c, in, port)))
+        return punt(in, PUNT_REDIRECT);
     return unlikely(largest + HOP_OVERHEAD(hop) > port->mtu) ? punt(in, PUNT_TOO_BIG) : 0;
 }
 
@@ -184,7 +186,7 @@ INLINE int forward_hashed(context *ctx, int v6, struct shared *c, struct cpu *me
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, 0);
+    int verdict = check_egress(c, in, hop, out, size.largest + b->mtu_reduction, routed, 0);
     if (unlikely(verdict))
         return verdict;
     if (unlikely(is_syn(p)) && r->flags & ENTRY_HAS_PASSIVE_CHECKS && (routed || has_payload(p)) && record_untracked_syn(hash, has_payload(p), now))
@@ -221,7 +223,7 @@ INLINE int forward_cached(context *ctx, int v6, struct shared *c, struct cpu *me
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, 0);
+    int verdict = check_egress(c, in, hop, out, size.largest + b->mtu_reduction, routed, 0);
     if (unlikely(verdict))
         return verdict;
     struct end src = {}, dst = {.address = (const u32 *)b->address, .port = b->port};
@@ -294,7 +296,7 @@ INLINE int forward_tracked(context *ctx, int v6, struct shared *c, struct cpu *m
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, f && action);
+    int verdict = check_egress(c, in, hop, out, size.largest + b->mtu_reduction, routed, f && action);
     if (unlikely(verdict))
         return verdict;
 
@@ -365,7 +367,10 @@ INLINE int forward_reply(context *ctx, int v6, struct shared *c, struct cpu *me,
         return hop & HOP_NONE ? drop(DROP_NO_ROUTE) : punt(in, PUNT_NEIGHBOUR);
     u32 out = HOP_PORT(hop);
     struct size size = wire_size(ctx, p);
-    if (unlikely(size.largest > port_of(c, out)->mtu))
+    const struct port *port = port_of(c, out);
+    if (unlikely(!can_transmit(c, in, port)))
+        return punt(in, PUNT_REDIRECT);
+    if (unlikely(size.largest > port->mtu))
         return punt(in, PUNT_TOO_BIG);
     if (unlikely(changed) && !ALONE_ON_CPU(me, apply_tcp_flags(changed, p->flags, 1, now)))
         return punt(in, PUNT_NOTE);
@@ -517,7 +522,7 @@ INLINE int forward_range_tracked(context *ctx, int v6, struct shared *c, struct 
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, changes);
+    int verdict = check_egress(c, in, hop, out, size.largest + b->mtu_reduction, routed, changes);
     if (verdict)
         return verdict;
 

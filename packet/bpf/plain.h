@@ -60,12 +60,15 @@ INLINE int is_well_formed(context *ctx, const u8 *ip)
 
 /* Counts a segment for the backend `number` if it can be sent there unencapsulated, and returns the
  * next hop. Returns 0 otherwise. */
-INLINE u64 admit_segment(context *ctx, struct shared *c, struct cpu *me, const u8 *ip, u32 number, const u64 required_flags)
+INLINE u64 admit_segment(context *ctx, struct shared *c, struct cpu *me, u32 in, const u8 *ip, u32 number, const u64 required_flags)
 {
     struct packet p = plain_packet(ip);
     struct size size = wire_size(ctx, &p);
     u64 hop = READ_ONCE(c->backends[number & (BACKENDS - 1)].hop);
-    if (unlikely((hop & (required_flags | HOP_HOST | HOP_OVERHEAD_BITS)) != required_flags || size.largest > port_of(c, HOP_PORT(hop))->mtu))
+    if (unlikely((hop & (required_flags | HOP_HOST | HOP_OVERHEAD_BITS)) != required_flags))
+        return 0;
+    const struct port *out = port_of(c, HOP_PORT(hop));
+    if (unlikely(size.largest > out->mtu || !can_transmit(c, in, out)))
         return 0;
     struct traffic *passed = traffic_of(me, number);
     passed->packets += size.packets;
@@ -82,7 +85,7 @@ INLINE int forward_plain_cached(context *ctx, struct shared *c, struct cpu *me, 
     const struct backend *b = &c->backends[SHORTCUT_BACKEND(shortcut)];
     if (unlikely(!shortcut || ip[8] <= 1 || !backend_accepts_flow(b, r)))
         return NO_VERDICT;
-    u64 hop = admit_segment(ctx, c, me, ip, SHORTCUT_BACKEND(shortcut), HOP_KNOWN);
+    u64 hop = admit_segment(ctx, c, me, in, ip, SHORTCUT_BACKEND(shortcut), HOP_KNOWN);
     if (unlikely(!hop))
         return NO_VERDICT;
     p = plain_packet(ip);
@@ -105,14 +108,14 @@ INLINE int forward_plain_hashed(context *ctx, struct shared *c, struct cpu *me, 
         return NO_VERDICT;
     u64 hop;
     if (r->mode == MODE_DSR) {
-        hop = admit_segment(ctx, c, me, ip, number, HOP_KNOWN | HOP_ON_LINK);
+        hop = admit_segment(ctx, c, me, in, ip, number, HOP_KNOWN | HOP_ON_LINK);
         if (unlikely(!hop))
             return NO_VERDICT;
         put_macs(ip - ETH_LEN, hop, port_of(c, HOP_PORT(hop))->mac);
         p = plain_packet(ip);
         observe_direct_handshake(me, &p, hash, number, now);
     } else {
-        hop = ip[8] > 1 ? admit_segment(ctx, c, me, ip, number, HOP_KNOWN) : 0;
+        hop = ip[8] > 1 ? admit_segment(ctx, c, me, in, ip, number, HOP_KNOWN) : 0;
         if (unlikely(!hop))
             return NO_VERDICT;
         const struct backend *b = &c->backends[number & (BACKENDS - 1)];

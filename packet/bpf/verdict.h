@@ -71,6 +71,7 @@ enum punt {
     PUNT_CLOSED,
     PUNT_HANDSHAKE,
     PUNT_EXCLUDED,
+    PUNT_REDIRECT,
 };
 
 INLINE struct cpu *this_cpu(void)
@@ -145,6 +146,20 @@ __attribute__((noinline)) int punt(u32 in, u32 why)
     struct shared *c = map_lookup(&shared, &zero);
     u32 ifindex = c ? port_of(c, in)->punt_device : 0;
     return ifindex ? redirect(ifindex, BPF_F_INGRESS) : VERDICT_DROP;
+#endif
+}
+
+/* Returns whether transmit() can send a frame from the port `in` to `out`. Native XDP hands the frame
+ * to the driver of `out`, and the kernel drops it if that driver does not support XDP. */
+INLINE int can_transmit(struct shared *c, u32 in, const struct port *out)
+{
+#ifdef KOMAINU_XDP
+    return likely(!out->is_xdp_generic) || port_of(c, in)->is_xdp_generic;
+#else
+    (void)c;
+    (void)in;
+    (void)out;
+    return 1;
 #endif
 }
 

@@ -276,11 +276,16 @@ impl Simulation {
         let mut frame =
             frames::random_frame(rng, &self.plan, &self.forwarded_packets, self.ebpf_hook == Hook::Tc);
         self.frame_count += 1;
+        // In three of sixteen histories, one interface has only generic XDP.
+        let generic_port =
+            DATA_PATH_PORTS.get((self.seed % 16) as usize).copied().filter(|_| self.ebpf_hook == Hook::Xdp);
+        let unreachable_port = generic_port.filter(|port| *port != frame.data_path_port);
         for port in DATA_PATH_PORTS {
             // With `BPF_PROG_TEST_RUN`, every frame arrives on interface index 1.
             let ifindex = if port == frame.data_path_port { 1 } else { 1000 + u32::from(port.number()) };
             let config = port_config(port, self.mtus[port.index()]);
             self.maps.set_port(port, config.mac, ifindex, config.mtu, 2000);
+            self.maps.set_xdp_generic(port, generic_port == Some(port));
         }
         let facts_before = self.flow_state_for_frame(&frame.bytes);
         // Do not send GSO packets to tunnel services. `BPF_PROG_TEST_RUN` cannot set the GSO type,
@@ -350,6 +355,7 @@ impl Simulation {
                     panic!("only the program sent the frame: {}", what())
                 };
                 assert!(drops.is_empty(), "{}", what());
+                assert_ne!(Some(port), unreachable_port, "the kernel would drop the frame: {}", what());
                 if !matches!(verdict, Verdict::Encapsulated { .. }) {
                     assert_eq!(ran.frame, expected, "{}", what());
                 } else {
@@ -385,6 +391,7 @@ impl Simulation {
                         let after = self.reference_engine.counters(BootTime(0));
                         let facts =
                             facts_before.to_slow_path_context(&frame.bytes, verdict, &counted_before, &after);
+                        let facts = SlowPathFrameContext { unreachable_port, ..facts };
                         assert!(
                             slow_path_rules::may_pass_to_user_space(up, &facts)
                                 || matches!(up, Punt::TooBig)
@@ -742,6 +749,7 @@ impl Simulation {
             ("up flow", 5),
             ("up handshake", 2),
             ("up excluded", 1),
+            ("up redirect", u64::from(self.ebpf_hook == Hook::Xdp)),
         ];
         for (outcome, least) in least {
             let n = count(outcome);
@@ -842,6 +850,7 @@ impl FlowStateForFrame {
             schedules_per_datagram: self.schedules_per_datagram,
             has_passive_checks: self.has_passive_checks,
             has_excluded_backend: self.has_excluded_backend,
+            unreachable_port: None,
             // An oversized packet may also be passed to user space for an unresolved next hop,
             // because the eBPF program looks up the next hop before it checks the size.
             next_hop_unresolved: waits

@@ -4,6 +4,7 @@
 use komainu_packet::drops::Reason;
 use komainu_packet::engine::Verdict;
 use komainu_packet::lane::kernel::abi::Punt;
+use komainu_packet::port::Port;
 use komainu_packet::wire::{Fragment, NetworkLayer, ParsedIpHeaders, Transport, dissect};
 
 /// The context of a frame that the eBPF program passed to the user-space engine.
@@ -44,6 +45,8 @@ pub struct SlowPathFrameContext<'a> {
     pub has_passive_checks: bool,
     /// Whether the service allows exclusions, and has a backend that is excluded or on trial.
     pub has_excluded_backend: bool,
+    /// The interface with generic XDP, if the frame arrived on one with native XDP.
+    pub unreachable_port: Option<Port>,
 }
 
 /// Returns whether the engine had to fragment a packet for a tunnel. `sent` is the first frame that
@@ -115,6 +118,13 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
             _ => false,
         },
         Punt::Excluded => facts.has_excluded_backend && is_syn_or_datagram(ip),
+        Punt::Redirect => match facts.reference_engine_verdict {
+            Verdict::Forward { port, .. } | Verdict::Encapsulated { port, .. } => {
+                facts.unreachable_port == Some(port)
+            }
+            // The engine may still find the packet too big, or have no room for its flow.
+            _ => facts.unreachable_port.is_some() && !facts.drop_reasons.is_empty(),
+        },
         Punt::Unready => false,
     }
 }

@@ -217,7 +217,9 @@ plain! {
         punt_device: u32,
         /// Size of the largest IP packet that may be sent on this interface.
         mtu: u32,
-        reserved: [u32; 3],
+        /// 1 if the XDP program runs in generic mode on this interface, and otherwise 0.
+        is_xdp_generic: u32,
+        reserved: [u32; 2],
     }
     /// An IP network as a prefix and a mask. Both fields cover a whole IPv4 address, but only the
     /// first 63 bits of an IPv6 address. A `prefix` with bits outside `mask` matches no address.
@@ -1062,5 +1064,7 @@ punts! {
     Handshake = "handshake",
     /// The new flow's Maglev slot has a backend that is excluded or on trial.
     Excluded = "excluded",
+    /// Native XDP cannot redirect the frame, because the egress interface has only generic XDP.
+    Redirect = "redirect",
 }
 const _: () = assert!(Punt::ALL.len() <= MAX_PUNT_COUNTERS);

@@ -200,10 +200,20 @@ impl BpfMaps {
     /// Configures an interface. For `tc`, `punt_device` is the index of the device that delivers
     /// slow-path frames to user space.
     pub fn set_port(&self, port: Port, mac: Mac, ifindex: u32, mtu: u32, punt_device: u32) {
-        let cell = PortCell { mac: abi::mac_word(mac), ifindex, punt_device, mtu, reserved: [0; 3] };
+        let cell = PortCell { mac: abi::mac_word(mac), ifindex, punt_device, mtu, ..self.port(port) };
         self.ports.write(port.number().into(), &cell);
         let hint = PORT_HINTS_OFFSET + ifindex as usize % abi::PORT_HINTS * size_of::<u64>();
         self.write_config_word(hint, port.number().into());
+    }
+
+    /// Records whether the XDP program runs in generic mode on an interface.
+    pub fn set_xdp_generic(&self, port: Port, is_generic: bool) {
+        let cell = PortCell { is_xdp_generic: is_generic.into(), ..self.port(port) };
+        self.ports.write(port.number().into(), &cell);
+    }
+
+    fn port(&self, port: Port) -> PortCell {
+        self.ports.read(port.number().into()).unwrap_or_else(PortCell::zeroed)
     }
 
     /// Removes an interface. The eBPF program then passes all of its frames to the host.

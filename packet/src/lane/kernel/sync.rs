@@ -15,7 +15,7 @@ use super::flow_table::flow_events::FlowEventConsumer;
 use super::flow_table::growth_stage::FlowTableGrowthStatus;
 use super::maps::BpfMaps;
 use super::plan::writer::{BackendDestination, PlanSnapshot, PlanWriter};
-use super::program::attach::{AttachedProgram, AttachedProxyReplyProgram};
+use super::program::attach::{AttachedProgram, AttachedProxyReplyProgram, XDP_GENERIC_MODE};
 use super::program::attachment_watcher::AttachmentWatcher;
 use super::program::hook::Hook;
 use super::program::loader::LoadedEbpfProgram;
@@ -192,6 +192,7 @@ impl EbpfFastPathManager {
             mode = attached.mode(),
             "eBPF program attached"
         );
+        self.maps.set_xdp_generic(port, attached.mode() == XDP_GENERIC_MODE);
         self.attached_programs[p] = Some(attached);
         Ok(())
     }

@@ -341,7 +341,7 @@ pub(crate) fn run_ebpf_preflight_checks(
                 let message = format!(
                     "the driver ({}) is not known to support native XDP: the program would run in \
                      mode \"generic\", which is slower than lane = \"tc\". Packets that an interface in mode \
-                     \"native\" forwards to this one are lost, so use \"tc\" if there is such an interface",
+                     \"native\" forwards to this one take the slow path through user space",
                     if driver.is_empty() { "unknown" } else { driver }
                 );
                 findings.push(PreflightFinding::new(Severity::Warn, Some(name), message));
