@@ -16,6 +16,7 @@ use komainu_proto::failure::FailureReason;
 use komainu_state::State;
 use komainu_state::time::unix_time_ms;
 use komainu_system::{lock, saturating_millis};
+use nix::time::ClockId;
 
 use super::SharedOutcomes;
 use crate::passive_checks::PassiveCheckRunner;
@@ -31,7 +32,8 @@ const BUSY_INTERVAL_PER_BACKEND: Duration = Duration::from_micros(300);
 
 const IDLE_INTERVAL_PER_BACKEND: Duration = Duration::from_millis(3);
 
-/// The pause after counting the departed clients is this many times its duration, which bounds the CPU time.
+/// The pause after counting the departed clients is this many times its CPU time. The elapsed time would include
+/// the wait for a CPU, so a busy machine would count too rarely to notice an outage.
 const DEPARTED_CLIENTS_PAUSE_RATIO: u32 = 50;
 
 /// Samples the data path for as long as the node runs.
@@ -67,12 +69,18 @@ pub async fn sample_proxy(
         let (mut process, now) =
             (state.listeners.first().and_then(|_| statistics.poll_newest_process(state))?, Instant::now());
         if now >= next_count_at && reader.has_waiting_clients(now) {
+            let cpu_time_before = thread_cpu_time();
             process.departed_clients = Some(statistics.count_departed_clients(state));
-            next_count_at = now + (IDLE_INTERVAL / 2).max(now.elapsed() * DEPARTED_CLIENTS_PAUSE_RATIO);
+            let cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
+            next_count_at = Instant::now() + (IDLE_INTERVAL / 2).max(cpu_time * DEPARTED_CLIENTS_PAUSE_RATIO);
         }
         Some(reader.advance(state, &process, statistics.failure_log().take(), now))
     };
     follow_source(Source::Proxy, read, outcomes, passive_checks).await;
+}
+
+fn thread_cpu_time() -> Duration {
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
 }
 
 /// `read` may block. It returns `None` if the source does not respond, or if it has no services.
