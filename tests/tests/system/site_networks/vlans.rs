@@ -1,7 +1,7 @@
 //! Many networks on one trunk, each with a VIP and a gateway.
 //!
-//! On a kernel without VLAN devices, macvlan devices stand in for them. Every broadcast then reaches
-//! all networks, which only adds load.
+//! On a kernel without VLAN devices, macvlan devices stand in for them. Each accepts only the MAC
+//! addresses of its own network, because the broadcasts of all networks would enlarge its receive ring.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -18,6 +18,8 @@ use komainu_tests::{TestBed, TestCpuDemand, with_tolerant_health_checks};
 use super::dmz::BALANCERS;
 
 const TRUNK_SEGMENT: &str = "trunk";
+/// The hosts on the trunk, and the last byte of their addresses.
+const HOSTS: [(&str, u8); 3] = [("router", 1), (BALANCERS[0], 2), (BALANCERS[1], 3)];
 /// The address of the client, which is on the router but in none of the VLANs.
 const CLIENT: [u8; 4] = [203, 0, 113, 10];
 /// An election takes a random time, so the benchmark takes the median of several failovers.
@@ -39,8 +41,7 @@ impl TrunkSite {
         topology.segments.push(TRUNK_SEGMENT.to_owned());
         let loopback_addresses = vec![CLIENT.into()];
         topology.hosts.push(HostSpec { name: "router".into(), loopback_addresses, ..HostSpec::default() });
-        let hosts = [("router", 1), (BALANCERS[0], 2), (BALANCERS[1], 3)];
-        for (host, _) in hosts {
+        for (host, _) in HOSTS {
             let trunk = LinkSpec {
                 segment: TRUNK_SEGMENT.into(),
                 interface: "eth9".into(),
@@ -51,7 +52,7 @@ impl TrunkSite {
         }
         let mut bed = TestBed::new_stopped(demand, topology);
         let vlans = || 1..=vlan_count;
-        for (host, number) in hosts {
+        for (host, number) in HOSTS {
             bed.host(host).set_sysctl("ipv4/conf/all/arp_ignore", "1").unwrap();
             bed.host(host).run_in_namespace(|| add_vlans(vlan_count, number));
         }
@@ -151,8 +152,12 @@ fn add_vlans(count: u8, host: u8) {
         try_ip_batch(&[], "link add link eth9 name trial type vlan id 4000\nlink del trial").status.success();
     let mut commands = String::new();
     for vlan in 1..=count {
-        let kind = if has_vlans { format!("vlan id {vlan}") } else { "macvlan mode private".to_owned() };
-        let _ = writeln!(commands, "link add link eth9 name eth9.{vlan} type {kind}");
+        let kind = if has_vlans { format!("vlan id {vlan}") } else { "macvlan mode source".to_owned() };
+        let mac = |host: u8| format!("02:00:0a:64:{vlan:02x}:{host:02x}");
+        let _ = writeln!(commands, "link add link eth9 name eth9.{vlan} address {} type {kind}", mac(host));
+        for (_, peer) in HOSTS.into_iter().filter(|(_, peer)| !has_vlans && *peer != host) {
+            let _ = writeln!(commands, "link set eth9.{vlan} type macvlan macaddr add {}", mac(peer));
+        }
         let _ = writeln!(commands, "link set eth9.{vlan} addrgenmode none\nlink set eth9.{vlan} up");
         let _ = writeln!(commands, "address add {}/24 dev eth9.{vlan}", vlan_address(vlan, host));
     }
