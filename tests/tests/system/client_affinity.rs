@@ -87,10 +87,16 @@ fn least_conn_spreads_the_persistent_clients_of_a_quiet_service() {
     let mut next_backend = || request_from(&bed, clients.next().expect("be3 is never chosen"), target).0;
     while next_backend() != "be3" {}
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
+    let owner = bed.wait_for_owner();
     for _ in 0..30 {
+        wait_for("a quiet service", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let flows = bed.cluster.cli_expect_success(&owner, &["flows"]).unwrap().stdout;
+            flows.lines().skip(1).all(|flow| flow.contains("closing")).then_some(()).ok_or(flows)
+        })
+        .unwrap();
         *counts.entry(next_backend()).or_default() += 1;
     }
-    // A connection that is still closing takes its backend out of one turn.
+    // A connection of the VIP probe takes its backend out of one turn.
     assert!(counts.len() == 3 && counts.values().all(|count| *count >= 7), "{counts:?}");
 }
 

@@ -125,8 +125,11 @@ fn hold_at_connection_limit(database: &Database, duration: Duration) {
         "{status:?}"
     );
 
-    let killed_at = Instant::now();
-    let down = lab.cause_backend_failure("db", "db1", || drop(first));
+    let mut killed_at = Instant::now();
+    let down = lab.cause_backend_failure("db", "db1", || {
+        drop(first);
+        killed_at = Instant::now();
+    });
     let delay = down.earliest.saturating_duration_since(killed_at);
     assert!(
         delay <= database.check_interval.mul_f64(DETECTION_INTERVALS),
