@@ -176,6 +176,16 @@ pub fn wait_for_status_with_counters(bed: &TestBed) -> Value {
     .unwrap()
 }
 
+/// Waits until the cluster has marked HAProxy on `node` down. A quick restart causes no such event.
+pub fn wait_for_proxy_down(bed: &TestBed, node: &str) {
+    wait_for("the proxy to be marked down", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
+        let latest = events.lines().rfind(|line| line.contains(&format!("proxy on {node}:")));
+        latest.is_some_and(|line| line.contains("-> down")).then_some(()).ok_or(events)
+    })
+    .unwrap();
+}
+
 /// Waits until HAProxy on `node` has become ready a total of `time` times.
 pub fn wait_for_proxy_up(bed: &TestBed, node: &str, time: usize) {
     wait_for("the proxy to come up", CLUSTER_STATE_WAIT_TIMEOUT, || {

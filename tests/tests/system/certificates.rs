@@ -271,6 +271,7 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     // Restart the owner, as after an upgrade.
     let owner = bed.wait_for_owner();
     bed.cluster.sigkill(&owner);
+    http_service::wait_for_proxy_down(&bed, &owner);
     bed.cluster.start(&owner).unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     http_service::wait_for_proxy_up(&bed, &owner, 2);

@@ -199,6 +199,7 @@ fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
         let (plain, tls) = (plain.stop(), tls.stop());
         println!("{owner} killed: outage of {tls:?} for HTTPS, {plain:?} for mode nat");
         longer.push(tls.saturating_sub(plain));
+        http_service::wait_for_proxy_down(&bed, &owner);
         bed.cluster.start(&owner).unwrap();
         bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), other);
