@@ -179,9 +179,10 @@ pub(super) async fn record_outages(context: &Context) {
     let mut restarts = RestartDetector::load(&context.data_dir).await;
     let (mut pending, mut about_node) = (None, Vec::new());
     loop {
+        let on_change = |view: &ClusterView| pauses.record_ownership(Poll::from_view(view, unix_time_ms()));
         tokio::select! {
             _ = ticks.tick() => {}
-            () = restarts.follow_ownership_changes(&context.cluster) => {}
+            () = restarts.follow_ownership_changes(&context.cluster, on_change) => {}
         }
         let view = context.cluster.current_cluster_view();
         let are_balancers_alive = view.members.iter().all(|m| m.alive || m.node.role != Role::Balancer);

@@ -41,6 +41,16 @@ pub(super) struct PauseDetector {
 }
 
 impl PauseDetector {
+    /// Updates the groups of the latest poll, so that a pause just after a takeover counts too. Once the
+    /// next poll is overdue, a change is ignored, because it may have come after the pause.
+    pub(super) fn record_ownership(&mut self, change: Poll) {
+        if let Some(latest) = &mut self.recent_polls[1]
+            && change.unix_ms < latest.unix_ms + POLL_INTERVAL.as_millis() as u64
+        {
+            (latest.owned_groups, latest.log_index) = (change.owned_groups, change.log_index);
+        }
+    }
+
     /// Records the latest periodic snapshot of this node's state, and checks for a pause between
     /// the two previous snapshots. After a pause, returns an outage for each VIP group that this
     /// node owned.
@@ -82,16 +92,21 @@ impl PauseDetector {
 mod tests {
     use super::*;
 
+    fn poll(unix_ms: u64, owned_groups: &[&str], stall_s: u64) -> Poll {
+        Poll {
+            unix_ms,
+            log_index: unix_ms,
+            owned_groups: owned_groups.iter().map(ToString::to_string).collect(),
+            stalls: StallStats { count: stall_s.min(1), longest_duration: Duration::from_secs(stall_s) },
+        }
+    }
+
     /// Polls the node's state at 1 s, 2 s, 13 s and 14 s, and returns the detected outages. Only
     /// the last poll reports the stall of `stall_s` seconds.
     fn outages_after_polling_gap(owned_groups: &[&str], stall_s: u64) -> Vec<(u64, u64)> {
         let mut detector = PauseDetector::default();
-        let polls = [(1, 0), (2, 0), (13, 0), (14, stall_s)].map(|(second, stall_s)| Poll {
-            unix_ms: second * 1000,
-            log_index: 7,
-            owned_groups: owned_groups.iter().map(ToString::to_string).collect(),
-            stalls: StallStats { count: stall_s.min(1), longest_duration: Duration::from_secs(stall_s) },
-        });
+        let polls = [(1, 0), (2, 0), (13, 0), (14, stall_s)]
+            .map(|(second, stall_s)| poll(second * 1000, owned_groups, stall_s));
         let outages = polls.into_iter().flat_map(|poll| detector.record_poll(poll));
         outages.map(|outage| (outage.at_ms, outage.until_ms)).collect()
     }
@@ -102,5 +117,17 @@ mod tests {
         assert_eq!(outages_after_polling_gap(&["web"], 0), []);
         assert_eq!(outages_after_polling_gap(&["web"], 1), []);
         assert_eq!(outages_after_polling_gap(&[], 10), []);
+    }
+
+    #[test]
+    fn pause_concerns_the_groups_that_the_node_owned_when_it_began() {
+        let mut detector = PauseDetector::default();
+        detector.record_poll(poll(2000, &["lost before"], 0));
+        detector.record_ownership(poll(2500, &["gained before"], 0));
+        detector.record_ownership(poll(12_990, &["gained after"], 10));
+        detector.record_poll(poll(13_000, &["gained after"], 10));
+        let outages = detector.record_poll(poll(14_000, &["gained after"], 10));
+        let found: Vec<_> = outages.iter().map(|o| (o.subject.as_str(), o.leader_lost_at)).collect();
+        assert_eq!(found, [("gained before", Some(2500))]);
     }
 }

@@ -80,14 +80,19 @@ impl RestartDetector {
     }
 
     /// Updates the file whenever this node gains or loses a group, so that a crash just after a
-    /// takeover is recorded too. Never returns, and is cancel-safe.
-    pub(super) async fn follow_ownership_changes(&mut self, cluster: &ClusterHandle) {
+    /// takeover is recorded too, and calls `on_change`. Never returns, and is cancel-safe.
+    pub(super) async fn follow_ownership_changes(
+        &mut self,
+        cluster: &ClusterHandle,
+        mut on_change: impl FnMut(&ClusterView),
+    ) {
         let mut views = cluster.cluster_view_watch();
         loop {
             let saved = &self.owned_groups_on_disk;
             let _ = views.wait_for(|view| view.leader.is_some() && owned_groups(view) != *saved).await;
             let view = views.borrow().clone();
             self.save_owned_groups(&view);
+            on_change(&view);
             tokio::time::sleep(MIN_WRITE_INTERVAL).await;
         }
     }
