@@ -123,6 +123,13 @@ INLINE int backend_accepts_flow(const struct backend *b, const struct vip_entry 
     return flags & BACKEND_IN_PLAN && (flags & BACKEND_ALIVE || r->flags & ENTRY_KEEPS_DEAD_BACKEND);
 }
 
+/* A SYN is a new connection, which a dead backend does not keep even if it has a flow with the same
+ * ports. */
+INLINE int is_syn_for_dead_backend(const struct packet *p, const struct backend *b)
+{
+    return is_syn(p) && !(READ_ONCE(b->flags) & BACKEND_ALIVE);
+}
+
 /* Returns the verdict for a packet whose service has no usable backend. */
 INLINE int no_backend_verdict(u32 in, const struct vip_entry *r)
 {
@@ -287,8 +294,7 @@ INLINE int forward_tracked(context *ctx, int v6, struct shared *c, struct cpu *m
     if (unlikely(READ_ONCE(b->flags) & BACKEND_EXCLUDED) && (action == ACTION_CREATE || action == ACTION_REOPEN) &&
         !(r->flags & ENTRY_HAS_PERSISTENCE))
         return punt(in, PUNT_EXCLUDED);
-    /* A SYN is a new connection, which a dead backend does not keep. */
-    if (action == ACTION_CHANGE && is_syn(p) && !(READ_ONCE(b->flags) & BACKEND_ALIVE))
+    if (action == ACTION_CHANGE && is_syn_for_dead_backend(p, b))
         return punt(in, PUNT_DEAD_BACKEND);
     if (f && action != ACTION_REOPEN && !backend_accepts_flow(b, r))
         return punt(in, PUNT_DEAD_BACKEND);
@@ -516,7 +522,7 @@ INLINE int forward_range_tracked(context *ctx, int v6, struct shared *c, struct 
     struct backend *b = backend_at(c, number);
     if (!b)
         return punt(in, PUNT_ROOM);
-    if (!backend_accepts_flow(b, r))
+    if (!backend_accepts_flow(b, r) || is_syn_for_dead_backend(p, b))
         return punt(in, PUNT_DEAD_BACKEND);
     const int routed = r->mode != MODE_DSR;
     u64 hop = READ_ONCE(b->hop);

@@ -11,7 +11,7 @@ use komainu_packet::flow::BackendKey;
 use komainu_packet::lane::kernel::abi::NOBODY;
 use komainu_packet::lane::kernel::flow_table::FlowTableGrowthStatus;
 use komainu_packet::lane::kernel::program::Hook;
-use komainu_packet::plan::{Mode, Protocol};
+use komainu_packet::plan::{BackendPlan, DeadBackendPolicy, Mode, Protocol, ServicePlan};
 use komainu_tests::offline_data_path::{FIRST_SNAT_ADDRESS, TcpSegmentFlags, TestDataPath, healthy_backend};
 
 const EBPF_HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
@@ -396,5 +396,28 @@ fn flows_are_created_and_reopened_with_several_snat_addresses() {
             path.connect(flow);
         }
         assert_eq!(path.punted_frames(), 0, "{hook:?}");
+    }
+}
+
+#[test]
+fn dead_backend_keeps_a_connection_but_not_a_new_one_with_the_same_ports() {
+    fn one_port(service: &mut ServicePlan) {
+        service.dead_backend_policy = DeadBackendPolicy::Keep;
+    }
+    fn port_range(service: &mut ServicePlan) {
+        one_port(service);
+        service.last_port = Some(service.port + 1);
+    }
+    for hook in EBPF_HOOKS {
+        for (name, change) in [("one port", one_port as fn(&mut ServicePlan)), ("port range", port_range)] {
+            let mut path = TestDataPath::new(Some(hook), Mode::Nat, 1 << 14);
+            path.customise_service(change);
+            path.install_plan(&[healthy_backend(1)]);
+            path.connect(0);
+            let dead = BackendPlan { alive: false, weight: 0, ..healthy_backend(1) };
+            path.install_plan(&[dead, healthy_backend(2)]);
+            assert_eq!(path.send_next_segment(0), Some(1), "{hook:?}, {name}");
+            assert_eq!(path.connect(0), 2, "{hook:?}, {name}");
+        }
     }
 }
