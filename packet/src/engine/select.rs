@@ -405,6 +405,6 @@ fn no_backend_error(service: &Service) -> SelectionError {
 }
 
 /// Returns `backend` if it is alive.
-fn backend_if_alive(service: &Service, backend: Option<u16>) -> Option<u16> {
+pub(super) fn backend_if_alive(service: &Service, backend: Option<u16>) -> Option<u16> {
     backend.filter(|&b| service.backends[usize::from(b)].alive)
 }

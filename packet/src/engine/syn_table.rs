@@ -33,7 +33,7 @@ impl SynTableMemory for Vec<AtomicU64> {
 
 /// Whether a SYN carries data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SynKind {
+pub(crate) enum SynKind {
     Plain,
     WithData,
 }

@@ -831,6 +831,8 @@ impl FlowStateForFrame {
         let event = |counters: &Counters, name: &str| {
             counters.events.iter().find(|(n, _)| *n == name).map_or(0, |(_, n)| *n)
         };
+        let moves =
+            |counters: &Counters| counters.backends.iter().map(|b| b.progress.redispatched).sum::<u64>();
         let waits = matches!(
             verdict,
             Verdict::AwaitNeighbour { .. } | Verdict::Encapsulated { next_hop: Some(_), .. }
@@ -849,6 +851,7 @@ impl FlowStateForFrame {
             may_need_engine_for_client: self.may_need_engine_for_client,
             schedules_per_datagram: self.schedules_per_datagram,
             has_passive_checks: self.has_passive_checks,
+            has_moved_connection: moves(after) > moves(before),
             has_excluded_backend: self.has_excluded_backend,
             unreachable_port: None,
             // An oversized packet may also be passed to user space for an unresolved next hop,

@@ -43,6 +43,8 @@ pub struct SlowPathFrameContext<'a> {
     pub schedules_per_datagram: bool,
     /// Whether the service moves connections that a backend does not accept.
     pub has_passive_checks: bool,
+    /// Whether the frame has moved its connection to another backend, which only the engine can do.
+    pub has_moved_connection: bool,
     /// Whether the service allows exclusions, and has a backend that is excluded or on trial.
     pub has_excluded_backend: bool,
     /// The interface with generic XDP, if the frame arrived on one with native XDP.
@@ -86,6 +88,8 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
         Punt::Discovery => is_unusual_arp_or_nd(facts),
         Punt::Claim => facts.has_address_conflict,
         Punt::Ttl => facts.drop_reasons.contains(&Reason::TtlExceeded),
+        // The program has checked the way to the former backend, and the engine's verdict is for the new one.
+        Punt::Neighbour | Punt::Redirect if facts.has_moved_connection => true,
         Punt::TooBig => facts.drop_reasons.contains(&Reason::TooBig),
         Punt::Neighbour => facts.next_hop_unresolved,
         // An offloaded flow may reach user space in only one case: a SYN reuses the tuple of a

@@ -77,6 +77,7 @@ impl Pipeline {
             .is_some_and(|first| acknowledged.wrapping_sub(first) <= MAX_FIRST_ACKNOWLEDGED_BYTES);
         if !is_new && sees_answers(cx, service) {
             self.flows.remove_flow(id);
+            self.take_awaited_backend(&key);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::engine::exclusion::select_alternative;
 use crate::engine::generated_frames::{GeneratedTcpSegmentRoute, TcpSegmentHeader};
 use crate::engine::persistence::{has_served_client, sticky_backend_of_client};
 use crate::engine::pipeline::Pipeline;
-use crate::engine::select::{BackendSelection, FlowTracking};
+use crate::engine::select::{BackendSelection, FlowTracking, backend_if_alive};
 use crate::engine::syn_table::SynKind;
 use crate::flow::{BackendKey, FlowId, FlowKey, SegmentKind, State};
 use crate::plan::Protocol;
@@ -26,12 +26,18 @@ impl Pipeline {
     /// Examines a client's SYN before its backend is selected. If the SYN belongs to a connection that
     /// has moved or must move now, the flow table afterwards has the flow on the new backend. Returns
     /// whether this is the connection's first SYN for that backend.
-    pub(crate) fn prepare_syn(&mut self, cx: &FrameContext<'_>, index: u16, key: FlowKey) -> bool {
+    pub(crate) fn prepare_syn(
+        &mut self,
+        cx: &FrameContext<'_>,
+        index: u16,
+        key: FlowKey,
+        kind: SynKind,
+    ) -> bool {
         let service = &cx.forwarding_tables.services()[usize::from(index)];
         self.moved_connections.expire(cx.now);
         let mut target = self.take_awaited_backend(&key);
         if target.is_none()
-            && let Some(attempt) = self.find_unanswered_attempt(cx, (service, index), key)
+            && let Some(attempt) = self.find_unanswered_attempt(cx, (service, index), key, kind)
         {
             self.handle_failed_attempt(cx, attempt, FlowFailureReason::Unanswered);
             target = self.take_awaited_backend(&key);
@@ -40,13 +46,15 @@ impl Pipeline {
         let Some(backend) = target.and_then(|_| service.backends.iter().position(is_target)) else {
             return false;
         };
-        // The client's reset may have closed the flow that was created in advance.
-        let flow = self.flows.flow_table.find(&key);
-        flow.is_some_and(|id| self.flows.flow_table.get(id).state() == State::SynSent)
-            || self.replace_flow(cx, index, (key, flow), backend as u16)
+        let id = self.flows.flow_table.find(&key);
+        match id.map(|id| self.flows.flow_table.get(id)) {
+            Some(flow) if flow.state() == State::SynSent => flow.is_unanswered(),
+            // The client's reset may have closed the flow that was created in advance.
+            _ => self.replace_flow(cx, index, (key, id), backend as u16),
+        }
     }
 
-    fn take_awaited_backend(&mut self, key: &FlowKey) -> Option<u32> {
+    pub(super) fn take_awaited_backend(&mut self, key: &FlowKey) -> Option<u32> {
         self.moved_connections.by_key.get_mut(key)?.awaits_syn_for.take()
     }
 
@@ -56,6 +64,7 @@ impl Pipeline {
         cx: &FrameContext<'_>,
         (service, index): (&Service, u16),
         key: FlowKey,
+        kind: SynKind,
     ) -> Option<FailedAttempt> {
         let states = &self.flows.service_and_backend_states;
         let may_have_flow = states.service(key.service).tracked_flows > 0;
@@ -65,10 +74,11 @@ impl Pipeline {
             Some(flow) if flow.is_unanswered() => {
                 (flow.backend_state_index, cx.now.since(flow.last_seen()), flow.marks().is_syn_repeated())
             }
-            None if sees_answers && !service.tracks_all_flows => {
+            // A SYN with data does not repeat one without.
+            None if sees_answers && !service.tracks_all_flows && kind == SynKind::Plain => {
                 let hash = service.maglev_hash(key.client, service.destination_port(key.port));
                 let age = self.syn_table.age(hash, SynKind::Plain, cx.now)?;
-                let backend = service.backends_for_hash(hash).current_backend?;
+                let backend = backend_if_alive(service, service.backends_for_hash(hash).current_backend)?;
                 let is_third = age >= self.min_syn_retransmission_time * THIRD_SYN_TIME_FACTOR;
                 (states.backend_state_index(index, backend), age, is_third)
             }

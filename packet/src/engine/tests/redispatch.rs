@@ -194,6 +194,32 @@ fn old_copies_of_its_syn_do_not_move_an_established_connection() {
     }
 }
 
+#[test]
+fn undone_move_does_not_affect_a_later_connection_with_the_same_ports() {
+    for (service, v6) in every_case().filter(|(service, _)| is_untracked(service)) {
+        let mut node = TestNode::new(vec![service.clone()]);
+        let first = send_syn(&mut node, v6, 5000);
+        assert_eq!(refuse(&mut node, &first), FrameOutcome::Dropped("redispatched"));
+        assert_eq!(node.send_frame(&segment(v6, 5000, ACK)).expect_sent().1.dst, first.dst);
+        assert_eq!(send_syn(&mut node, v6, 5000).dst, first.dst, "{service:?}");
+    }
+}
+
+#[test]
+fn syn_with_data_does_not_repeat_a_syn_without() {
+    for (service, v6) in every_case().filter(|(service, _)| is_untracked(service)) {
+        let mut node = TestNode::new(vec![service.clone()]);
+        let first = send_syn(&mut node, v6, 5000);
+        node.advance_seconds(3);
+        let with_data = client_request_from_port(Protocol::Tcp, v6, 5000).flags(SYN).build();
+        assert_eq!(node.send_frame(&with_data).expect_sent().1.dst, first.dst, "{service:?}");
+    }
+}
+
+fn is_untracked(service: &ServicePlan) -> bool {
+    service.mode == Mode::NatTransparent && service.scheduler == Scheduler::Maglev
+}
+
 /// Returns a node with one established connection that has moved, and the SYN that its backend accepted.
 fn node_with_moved_connection(service: &ServicePlan) -> (TestNode, ParsedFrame, MockOutbox) {
     let (mut node, outbox) = (TestNode::new(vec![service.clone()]), MockOutbox::default());
