@@ -9,6 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 pub enum TcpState {
     /// Both ends can send.
     Established,
+    /// The peer has closed the connection, and this end has not.
+    CloseWait,
     /// The connection has ended.
     TimeWait,
     /// The socket is listening, connecting or closing.
@@ -34,6 +36,7 @@ impl TcpSocket {
         let state = match columns.next()? {
             "01" => TcpState::Established,
             "06" => TcpState::TimeWait,
+            "08" => TcpState::CloseWait,
             _ => TcpState::Other,
         };
         Some(TcpSocket { local, peer, state })

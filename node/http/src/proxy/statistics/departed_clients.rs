@@ -4,14 +4,12 @@
 //! shows the client's connection in the state `CLOSE_WAIT`.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use komainu_state::State;
+use komainu_system::tcp_sockets::{self, TcpState};
 
 use super::ProxyStatistics;
-
-/// The state `CLOSE_WAIT` in the kernel's socket tables (proc_net(5)).
-const CLOSE_WAIT: &str = "08";
 
 impl ProxyStatistics {
     /// Counts the open sessions whose client has closed its connection, by backend ID. This function blocks.
@@ -37,22 +35,8 @@ impl ProxyStatistics {
 
 /// Returns the peers that have closed a connection which this machine still keeps open.
 fn closed_peers() -> HashSet<SocketAddr> {
-    let tables = ["tcp", "tcp6"].map(|name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}")));
-    tables.iter().flatten().flat_map(|table| table.lines()).filter_map(closed_peer).collect()
-}
-
-fn closed_peer(line: &str) -> Option<SocketAddr> {
-    let mut fields = line.split_whitespace().skip(2);
-    let ((address, port), _) =
-        (fields.next()?.split_once(':')?, fields.next().filter(|state| *state == CLOSE_WAIT)?);
-    // The address is printed as 32-bit words in the machine's byte order.
-    let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    let bytes = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
-    let address = match <[u8; 4]>::try_from(bytes) {
-        Ok(bytes) => IpAddr::from(bytes),
-        Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
-    };
-    Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+    let sockets = tcp_sockets::list().into_iter().flatten();
+    sockets.filter(|socket| socket.state == TcpState::CloseWait).map(|socket| socket.peer).collect()
 }
 
 #[cfg(test)]
