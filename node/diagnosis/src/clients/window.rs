@@ -45,6 +45,7 @@ pub(super) struct Window {
     current: Option<Second>,
     latest_second_at: Option<Instant>,
     past: Tally,
+    past_seconds: u64,
     worst_client: Option<IpAddr>,
     effect: Option<Tally>,
 }
@@ -106,10 +107,19 @@ impl Window {
             self.seconds.drain(..seconds).map(|second| second.without(self.worst_client)).sum();
         if self.effect.is_none() {
             self.past = self.past + forgotten;
+            self.past_seconds += seconds as u64;
         }
         if self.past.total() > MAX_PAST_CLIENTS {
             self.past = Tally { good: self.past.good / 2, bad: self.past.bad / 2 };
+            self.past_seconds = self.past_seconds.div_ceil(2);
         }
+    }
+
+    /// Returns the past with at most as many successes per second as `tallies` has clients. When a busy client
+    /// that never fails leaves, the share of failures grows although their number does not.
+    fn comparable_past(&self, tallies: &[Tally]) -> Tally {
+        let clients = sum(tallies).total() * self.past_seconds / tallies.len().max(1) as u64;
+        Tally { good: self.past.good.min(clients), ..self.past }
     }
 
     fn tallies_without_worst_client(&mut self) -> Vec<Tally> {
@@ -120,8 +130,8 @@ impl Window {
     fn find_fault(&mut self) -> Option<Tally> {
         self.seconds.iter().filter(|second| second.tally.bad > 0).nth(BURST_SECONDS)?;
         let tallies = self.tallies_without_worst_client();
-        let usual_rate =
-            |earlier: Tally| (ASSUMED_PAST + self.past + earlier).failure_rate().min(MAX_USUAL_RATE);
+        let past = ASSUMED_PAST + self.comparable_past(&tallies);
+        let usual_rate = |earlier: Tally| (past + earlier).failure_rate().min(MAX_USUAL_RATE);
         let start =
             strongest_split(&tallies, ALARM, |earlier, recent| match recent.failure_rate() >= MIN_SHARE {
                 true => recent.evidence_over_rate(usual_rate(earlier)),

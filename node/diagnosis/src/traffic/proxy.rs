@@ -28,6 +28,9 @@ struct ProxiedBackend {
     departed: u64,
     /// The most open connections since the latest reply, and when they last grew.
     peak: (u64, Option<Instant>),
+    open: u64,
+    /// When the latest request was counted, unless a reply or a dropped connection has followed it.
+    request_at: Option<Instant>,
     silence: Silence,
     /// Sets the failed attempts off against the started ones. HAProxy counts a failure up to seconds later.
     failed: Correction,
@@ -134,10 +137,15 @@ impl ProxiedBackend {
         if received > 0 || open > self.peak.0 + self.peak.0 / 4 {
             self.peak = (open, (received == 0).then_some(now));
         }
-        received == 0
-            && sent > 0
-            && ended > 0
-            && self.peak.1.is_none_or(|at| now.duration_since(at) >= BYTE_COUNT_DELAY)
+        let is_recent = |at: Instant| now.duration_since(at) < BYTE_COUNT_DELAY;
+        // On a quiet backend, the request is in an earlier sample than the end. Unlike a monitor's connection,
+        // that connection was open in between.
+        let has_fewer = open < std::mem::replace(&mut self.open, open);
+        let has_request = sent > 0 || has_fewer && self.request_at.is_some_and(is_recent);
+        let has_ended = received == 0 && has_request && ended > 0 && !self.peak.1.is_some_and(is_recent);
+        self.request_at =
+            (sent > 0).then_some(now).or(self.request_at).filter(|_| received == 0 && !has_ended);
+        has_ended
     }
 }
 

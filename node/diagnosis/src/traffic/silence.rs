@@ -47,6 +47,8 @@ pub(super) struct Silence {
     waiting_since: Option<Instant>,
     /// The first dropped connection since the latest reply, and the number of samples with any.
     drops: Option<(Instant, u64)>,
+    /// When a reply last ended a run of dropped connections, as it does between the connections of a scanner.
+    harmless_run_at: Option<Instant>,
     is_failing: bool,
     /// For how long clients had been failing, if the latest sample has revealed that.
     unnoticed_time: Option<Duration>,
@@ -59,6 +61,9 @@ impl Silence {
         (self.waiting, self.unnoticed_time) = (self.waiting + dialogue.clients, None);
         if dialogue.has_reply {
             let drops = self.drops.take().filter(|_| !self.is_failing).map_or(0, |(_, count)| count);
+            if drops > 1 {
+                self.harmless_run_at = Some(now);
+            }
             self.learn(
                 Tally { good: self.waiting.min(1), bad: drops + u64::from(dialogue.has_dropped) },
                 now,
@@ -86,8 +91,12 @@ impl Silence {
             None => dialogue.has_reset && of_service.is_none(),
             Some(start) => {
                 let usual_rate = self.past.good as f64 / since.duration_since(start).as_secs_f64().max(1.0);
+                // A scanner fills every gap with dropped connections, so the length must then suffice alone.
+                let is_scanned =
+                    self.harmless_run_at.is_some_and(|at| since.duration_since(at) < LONG_SILENCE);
+                let level = if is_scanned { ALARM } else { SHIFT };
                 Tally { good: 0, bad: *count }.evidence_over(self.past) >= ALARM
-                    && (usual_rate * length.as_secs_f64() >= SHIFT || length >= LONG_SILENCE)
+                    && (usual_rate * length.as_secs_f64() >= level || length >= LONG_SILENCE)
             }
         };
         if !is_unusual {

@@ -60,3 +60,13 @@ fn long_reports_at_night_have_not_failed() {
 fn cold_start_after_a_night_of_long_reports_excludes_nobody() {
     assert_eq!(false_alarms(Traffic::healthy(894), 894, 3600), (None, None));
 }
+
+#[test]
+fn usual_errors_are_no_fault_after_a_busy_scanner_has_left() {
+    assert_eq!(false_alarms(Traffic::healthy(2288), 2288, 3600), (None, None));
+}
+
+#[test]
+fn backend_that_gets_only_a_scanner_for_a_while_is_not_silent() {
+    assert_eq!(false_alarms(Traffic::healthy(4981), 4981, 3600), (None, None));
+}
