@@ -394,6 +394,7 @@ impl TestDataPath {
         let mut bytes = frame.to_vec();
         let mut view = FrameMut::new(&mut bytes);
         let verdict = self.engine.process_frame(&mut view, Port::SERVICE, BootTime::now(), &TestNextHops);
+        self.engine.publish_steady_flows();
         matches!(verdict, Verdict::Forward { .. }).then_some(bytes)
     }
 

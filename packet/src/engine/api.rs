@@ -333,6 +333,13 @@ impl Engine {
         self.pipeline.flows.ebpf_flow_cache = Some(cache);
     }
 
+    /// Lets the eBPF program forward the flows whose handshake the engine has completed. Call this only after
+    /// the processed frames have been sent. A later segment could otherwise overtake the handshake's ACK, and a
+    /// backend that uses SYN cookies would answer it with a reset.
+    pub fn publish_steady_flows(&mut self) {
+        self.pipeline.flows.publish_steady_flows();
+    }
+
     /// Maps a service's `index` in the active forwarding tables to its stable index. The stable
     /// index locates the service's runtime state in the engine, and does not change while the
     /// service is configured. It is reused only after the service and all its flows have been

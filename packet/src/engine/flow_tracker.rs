@@ -49,6 +49,8 @@ pub(crate) struct FlowTracker {
     pub(super) closed_ports: ClosedPorts,
     /// The flows that have moved to another backend. Some of them may have ended.
     pub(super) moved_flows: BTreeSet<FlowId>,
+    /// The flows that have become steady, which the eBPF program does not know yet. Some may have ended.
+    newly_steady_flows: Vec<FlowId>,
     /// Rate limit on new flows.
     pub(crate) new_flow_limiter: TokenBucket,
     /// Rate limit on synchronising flows before they are confirmed.
@@ -71,6 +73,7 @@ impl FlowTracker {
             young_flows: YoungFlows::default(),
             closed_ports: ClosedPorts::default(),
             moved_flows: BTreeSet::new(),
+            newly_steady_flows: Vec::new(),
             new_flow_limiter: TokenBucket::new(config.new_flows_per_second),
             unconfirmed_flow_sync_limiter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
             half_open_count: 0,
@@ -98,8 +101,25 @@ impl FlowTracker {
             // node. From now on, this node tells the other nodes that the flow is active.
             self.flow_table.mark_as_locally_owned(id);
         }
-        self.update_cache(id, &state_change);
+        if state_change.enters_or_leaves_steady_state() && self.is_steady_but_not_offloaded(id) {
+            self.newly_steady_flows.extend(self.flow_table.is_shared().then_some(id));
+        } else {
+            self.update_cache(id, &state_change);
+        }
         self.record_state_change(id, &state_change);
+    }
+
+    /// Lets the eBPF program forward the flows that packets have made steady since the last call.
+    pub(super) fn publish_steady_flows(&mut self) {
+        while let Some(id) = self.newly_steady_flows.pop() {
+            if self.is_steady_but_not_offloaded(id) {
+                self.flow_table.write_state_for_ebpf(id);
+            }
+        }
+    }
+
+    fn is_steady_but_not_offloaded(&self, id: FlowId) -> bool {
+        self.flow_table.flow_in_slot(id).is_some_and(|flow| flow.is_in_steady_state() && !flow.is_offloaded())
     }
 
     /// Closes a flow whose end another node has seen.

@@ -100,6 +100,7 @@ impl OneBackend {
             let mut view = FrameMut::new(&mut sent);
             let verdict =
                 self.engine.process_frame(&mut view, Port::SERVICE, BootTime::now(), &SimulatedNextHops);
+            self.engine.publish_steady_flows();
             assert!(matches!(verdict, Verdict::Forward { .. }), "{step:?}: {verdict:?}");
         }
         let NetworkLayer::Ip(ip) = dissect(&sent).unwrap().network_layer else {

@@ -420,6 +420,7 @@ impl Simulation {
                     now,
                     &SimulatedNextHops,
                 );
+                self.slow_path_engine.publish_steady_flows();
                 assert_eq!(second, verdict, "the slow path reached a different verdict: {}", what());
                 let bytes = engine_output_frame(&self.slow_path_engine, second, bytes);
                 assert_eq!(bytes, expected, "the slow path produced a different frame: {}", what());

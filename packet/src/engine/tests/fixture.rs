@@ -247,6 +247,7 @@ impl TestNode {
         let before = self.total_counted_frames();
         let mut frame = FrameMut { bytes: frame, offload };
         let verdict = self.engine.process_frame(&mut frame, port, self.now, &self.next_hops);
+        self.engine.publish_steady_flows();
         assert_eq!(
             self.total_counted_frames(),
             before + 1,

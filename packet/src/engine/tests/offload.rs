@@ -5,8 +5,9 @@ use std::collections::HashMap;
 use proptest::prelude::*;
 
 use super::mock_ebpf::MockEbpfProgram;
+use super::redispatch::reply;
 use super::*;
-use crate::engine::{FlowCountHyperLogLog, HYPERLOGLOG_REGISTER_COUNT, OffloadedTraffic, Port};
+use crate::engine::{FlowCountHyperLogLog, FrameMut, HYPERLOGLOG_REGISTER_COUNT, OffloadedTraffic, Port};
 use crate::lane::FlowFilter;
 use crate::plan::*;
 use crate::time::BootTime;
@@ -47,6 +48,30 @@ fn flow_is_in_steady_state_between_its_handshake_and_its_reset() {
     assert_eq!(steady(), 0, "a reset flow is not steady, because another segment would reopen it");
     world.send_frame(&client_request_from_port(Protocol::Tcp, false, 4000).build()).expect_sent();
     assert_eq!(steady(), 1);
+}
+
+#[test]
+fn program_cannot_overtake_the_ack_of_a_handshake() {
+    for mode in [Mode::Dsr, Mode::NatTransparent] {
+        let service =
+            ServicePlan { scheduler: Scheduler::RoundRobin, ..service_plan(mode, false, Protocol::Tcp, 1) };
+        let (mut world, cache) = node_with_mock_cache(vec![service]);
+        let segment = |flags| client_request_from_port(Protocol::Tcp, false, 4000).flags(flags).build();
+        let steady = || cache.table().records.values().filter(|record| record.is_steady).count();
+        let (_, syn) = world.send_frame(&segment(SYN)).expect_sent();
+        if mode == Mode::NatTransparent {
+            reply(&mut world, &syn, SYN_ACK, 0).expect_sent();
+        }
+        world.engine.process_frame(
+            &mut FrameMut::new(&mut segment(ACK)),
+            Port::SERVICE,
+            world.now,
+            &world.next_hops,
+        );
+        assert_eq!(steady(), 0, "{mode:?}: the ACK has not been sent yet");
+        world.engine.publish_steady_flows();
+        assert_eq!(steady(), 1, "{mode:?}");
+    }
 }
 
 #[test]

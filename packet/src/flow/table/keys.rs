@@ -235,8 +235,8 @@ impl FlowTable {
         }
     }
 
-    /// Shows the eBPF program a state that the engine has given to a flow. Call this before the
-    /// triggering packet is forwarded or dropped.
+    /// Shows the eBPF program a state that the engine has given to a flow. Unless the flow only becomes
+    /// steady, call this before the triggering packet is forwarded or dropped.
     ///
     /// # Panics
     /// The flow has been removed.

@@ -67,6 +67,9 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 /// While the thread is busy, it polls the host's TUN device only once in this many loop iterations,
 /// because each poll is a system call.
 const ITERATIONS_PER_TUN_POLL: u32 = 4;
+/// A flow changes to the fast path when the receive rings are empty, so that its packets stay in order. Under load,
+/// it waits for at most this many loop iterations.
+const MAX_ITERATIONS_BEFORE_FAST_PATH: u32 = 4;
 
 /// The state of the engine thread.
 pub struct EngineThread {
@@ -142,6 +145,7 @@ impl EngineThread {
             tracing::debug!(error = %e, "the data path thread runs at normal priority, because a higher \
                  priority requires CAP_SYS_NICE");
         }
+        let mut busy_iterations = 0;
         while !self.shared_state.stop_requested.load(Ordering::SeqCst) {
             let now = BootTime::now();
             self.shared_state.iteration_started_at.store(now.0, Ordering::Relaxed);
@@ -151,6 +155,11 @@ impl EngineThread {
                 frames += self.receive_batch(*port);
             }
             frames += self.receive_from_host();
+            busy_iterations =
+                if frames == 0 { 0 } else { (busy_iterations + 1) % MAX_ITERATIONS_BEFORE_FAST_PATH };
+            if busy_iterations == 0 {
+                self.engine.publish_steady_flows();
+            }
             if frames == 0
                 && !self.event_backlog.has_work()
                 && self.half_open_scan_position.is_none()
