@@ -26,6 +26,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_BYTES_PER_EXTRA_SECOND: usize = 256 << 10;
 /// The delay before a proposed change is retried, which is about half an election timeout.
 const RETRY_DELAY: Duration = Duration::from_millis(60);
+/// The last retry may outlast the deadline by this time, because its outcome would otherwise be unknown.
+const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(500);
 const BUSY_LEADER_MESSAGE: &str = "the leader accepts no change at the moment, for example because it is waiting for \
     the newer state of a returning node. Nothing was changed; try again in half a minute";
 /// Timeout of a query to another node.
@@ -366,7 +368,8 @@ impl ClusterHandle {
                     Some(node) => self.operations.forward_request(node, request.clone()).await,
                 }
             };
-            let answer = match tokio::time::timeout_at(deadline, attempt).await {
+            let attempt_deadline = deadline.max(Instant::now() + MIN_ATTEMPT_TIME);
+            let answer = match tokio::time::timeout_at(attempt_deadline, attempt).await {
                 Ok(answer) => answer,
                 Err(_) => return Err(ProposeError::Timeout),
             };
@@ -488,7 +491,10 @@ mod tests {
         ) -> Pin<Box<dyn Future<Output = Result<CommandOutcome, RequestError>> + Send + '_>> {
             let next =
                 self.0.lock().unwrap().pop_front().expect("the mock has a scripted result for every request");
-            Box::pin(async move { next })
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                next
+            })
         }
 
         fn query_node(
@@ -593,6 +599,16 @@ mod tests {
         assert!(!leave.is_finished());
         views.send(view_with_members(&[1, 2])).unwrap();
         assert!(leave.await.unwrap().unwrap().changed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn last_retry_does_not_turn_a_refusal_into_an_unknown_outcome() {
+        let attempt = |_| [Err(RequestError::NotLeader { leader: Some(NodeId(2)) }), Err(RequestError::Busy)];
+        let script = MockClusterOperations(Mutex::new((0..100).flat_map(attempt).collect()));
+        let (_tell, known) = watch::channel(view_with_members(&[1, 2]));
+        let handle = ClusterHandle::new(Arc::new(script), known, 1);
+        let refused = handle.switchover("web", None, "somebody").await;
+        assert_eq!(refused, Err(ProposeError::InvalidState(BUSY_LEADER_MESSAGE.to_owned())));
     }
 
     #[tokio::test(start_paused = true)]
