@@ -492,6 +492,7 @@ mod tests {
             let next =
                 self.0.lock().unwrap().pop_front().expect("the mock has a scripted result for every request");
             Box::pin(async move {
+                // The leader responds after this delay. The tests run in virtual time.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 next
             })

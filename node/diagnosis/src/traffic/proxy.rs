@@ -28,6 +28,7 @@ struct ProxiedBackend {
     departed: u64,
     /// The most open connections since the latest reply, and when they last grew.
     peak: (u64, Option<Instant>),
+    /// The open connections in the previous sample.
     open: u64,
     /// When the latest request was counted, unless a reply or a dropped connection has followed it.
     request_at: Option<Instant>,

@@ -91,7 +91,7 @@ impl Silence {
             None => dialogue.has_reset && of_service.is_none(),
             Some(start) => {
                 let usual_rate = self.past.good as f64 / since.duration_since(start).as_secs_f64().max(1.0);
-                // A scanner fills every gap with dropped connections, so the length must then suffice alone.
+                // A scanner fills every gap with dropped connections, so only the gap's length is evidence.
                 let is_scanned =
                     self.harmless_run_at.is_some_and(|at| since.duration_since(at) < LONG_SILENCE);
                 let level = if is_scanned { ALARM } else { SHIFT };
