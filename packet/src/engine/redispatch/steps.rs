@@ -78,7 +78,12 @@ impl Pipeline {
             None if sees_answers && !service.tracks_all_flows && kind == SynKind::Plain => {
                 let hash = service.maglev_hash(key.client, service.destination_port(key.port));
                 let age = self.syn_table.age(hash, SynKind::Plain, cx.now)?;
-                let backend = backend_if_alive(service, service.backends_for_hash(hash).current_backend)?;
+                let slot = service.backends_for_hash(hash);
+                if slot.has_backend_changed() {
+                    // The slot's new backend has not seen the earlier SYN.
+                    return None;
+                }
+                let backend = backend_if_alive(service, slot.current_backend)?;
                 let is_third = age >= self.min_syn_retransmission_time * THIRD_SYN_TIME_FACTOR;
                 (states.backend_state_index(index, backend), age, is_third)
             }

@@ -216,6 +216,41 @@ fn syn_with_data_does_not_repeat_a_syn_without() {
     }
 }
 
+#[test]
+fn repeated_syn_counts_against_no_backend_after_its_own_was_marked_down() {
+    // With weight 0, a backend that has never seen the SYN takes over the slot.
+    for (v6, weight) in [(false, 1), (true, 1), (false, 0), (true, 0)] {
+        let mut service = service_plan(Mode::NatTransparent, v6, Protocol::Tcp, 4);
+        let mut node = TestNode::new(vec![service.clone()]);
+        let first = send_syn(&mut node, v6, 5000);
+        let backend = service.backends.iter_mut().find(|backend| backend.address == first.dst.ip()).unwrap();
+        (backend.alive, backend.weight) = (false, backend.weight * weight);
+        node.engine.install_plan(plan_with_services(vec![service]), node.now).unwrap();
+        node.advance_seconds(3);
+        assert_eq!(is_forwarded(&node.send_frame(&segment(v6, 5000, SYN))), weight == 0);
+        assert_eq!(node.engine.take_failures().iter().find(|f| f.backend.is_some()), None, "weight {weight}");
+    }
+}
+
+#[test]
+fn syn_of_a_moved_connection_that_has_its_answer_starts_no_new_flow() {
+    for (service, v6) in every_case().filter(|(service, _)| is_untracked(service)) {
+        let [mut twin, mut node] = [(); 2].map(|()| {
+            let mut node = TestNode::new(vec![service.clone()]);
+            let first = send_syn(&mut node, v6, 5000);
+            refuse(&mut node, &first);
+            node
+        });
+        // The twin shows where the connection has moved.
+        let moved = send_syn(&mut twin, v6, 5000);
+        reply(&mut node, &moved, SYN_ACK, 0).expect_sent();
+        let new_flows = |node: &TestNode| node.counters().backends.iter().map(|b| b.new_flows).sum::<u64>();
+        let before = new_flows(&node);
+        assert_eq!(send_syn(&mut node, v6, 5000).dst, moved.dst);
+        assert_eq!(new_flows(&node), before, "{service:?}");
+    }
+}
+
 fn is_untracked(service: &ServicePlan) -> bool {
     service.mode == Mode::NatTransparent && service.scheduler == Scheduler::Maglev
 }
