@@ -173,6 +173,17 @@ impl Site {
                 status.cluster.members.iter().filter(|m| m.alive && m.voter).count() >= running.len()
                     && !["node_not_ready", "no_standby"].iter().any(|code| status.has_warning(code))
             });
+            // `upgrade --check` examines the proxies only if a node still needs the upgrade.
+            wait_for("every proxy to run", CLUSTER_STATE_WAIT_TIMEOUT, || {
+                let list = self.cli(host, &["node", "list", "--json"]);
+                let members: Vec<serde_json::Value> = serde_json::from_str(&list).unwrap();
+                members
+                    .iter()
+                    .all(|m| m["alive"] == false || m["proxy_serves"] != false)
+                    .then_some(())
+                    .ok_or(list)
+            })
+            .unwrap();
         }
         wait_for("a cluster that is ready for a restart", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let check = self.bed.cluster.run_cli_on_node("lb1", &["upgrade", "--check"]).unwrap();
