@@ -255,6 +255,13 @@ impl CaseResult {
         }
     }
 
+    /// Returns whether the median outage or the median loss exceeds its limit.
+    pub fn exceeds_a_median_limit(&self, case: ChaosCase, shape: ClusterType) -> bool {
+        let bounds = case.pass_criteria(shape);
+        bounds.median_outage_limit.is_some_and(|limit| Duration::from_millis(self.gap_ms.median) > limit)
+            || bounds.median_lost_datagrams_limit.is_some_and(|limit| self.lost_per_round.median > limit)
+    }
+
     /// Returns whether all checks passed.
     pub fn passed(&self) -> bool {
         self.failed_checks.is_empty()
@@ -436,6 +443,15 @@ mod tests {
             result_checked_against_limits(ChaosCase::PowerOff, None, &[sample_round(5000, 9, 3)], true)
                 .passed()
         );
+    }
+
+    #[test]
+    fn other_failures_exceed_no_median_limit() {
+        let (case, shape) = (ChaosCase::PowerOff, ClusterType::PairWithWitness);
+        for (round, exceeds) in [(sample_round(201, 0, 0), true), (sample_round(200, 1, 1), false)] {
+            let entry = result_checked_against_limits(case, Some(shape), &[round], true);
+            assert_eq!(entry.exceeds_a_median_limit(case, shape), exceeds);
+        }
     }
 
     #[test]

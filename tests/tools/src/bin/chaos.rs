@@ -21,7 +21,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 const USAGE: &str = "usage: chaos [option VALUE]…   (lists are comma-separated, defaults are in brackets)
   --cases LIST        cases to run, \"all\" or \"none\"; see --list [all]
-  --rounds N          rounds per case [20]
+  --rounds N          rounds per case; a case whose median exceeds its limit continues to 20 [20]
   --lanes LIST        Komainu data paths, or \"none\" [af_packet,tc,xdp]
   --clusters LIST     cluster types: three (two balancers and a witness), pair, pair-safety [three]
   --profile NAME      Komainu's [timing] profile: default or fast [default]
@@ -36,6 +36,8 @@ const USAGE: &str = "usage: chaos [option VALUE]…   (lists are comma-separated
   --fresh             remove all earlier results; by default only those of the same case are replaced
   --docs              also write target/chaos/failover.md from all results
   --list              list the cases and exit";
+/// The number of rounds for which the limits on medians are set.
+const FULL_ROUNDS: usize = 20;
 const OUTPUT_DIR: &str = "target/chaos";
 
 #[derive(Debug)]
@@ -225,7 +227,8 @@ impl ChaosCaseRunner<'_> {
         }
         let mut rounds: Vec<RoundResult> = Vec::new();
         let mut lane = None;
-        while rounds.len() < self.options.rounds_per_case {
+        let mut required_rounds = self.options.rounds_per_case;
+        while rounds.len() < required_rounds {
             // Build a new lab for the first round and after a failed round. The failed lab's files
             // are kept for debugging, and its state is not reused.
             let on = match bench.take() {
@@ -257,9 +260,17 @@ impl ChaosCaseRunner<'_> {
                     on.product_under_test.log_tails()
                 );
                 *bench = None;
+            } else if rounds.len() == required_rounds && self.exceeds_a_median_limit(&rounds) {
+                required_rounds = required_rounds.max(FULL_ROUNDS);
             }
         }
         Ok((lane, rounds))
+    }
+
+    fn exceeds_a_median_limit(&self, rounds: &[RoundResult]) -> bool {
+        let result = CaseResult::new(self.case, self.balancer_variant, None, rounds, true);
+        let exceeds = |shape| result.exceeds_a_median_limit(self.case, shape);
+        self.options.check_outage_limits && self.balancer_variant.cluster_type.is_some_and(exceeds)
     }
 
     fn round_failed(&self, round: &RoundResult) -> bool {
@@ -328,7 +339,7 @@ fn build_profile(binary: &Path) -> &'static str {
 fn parse_options() -> Result<Option<Options>> {
     let mut options = Options {
         chaos_cases: ChaosCase::ALL.to_vec(),
-        rounds_per_case: 20,
+        rounds_per_case: FULL_ROUNDS,
         data_paths: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
         cluster_types: vec![ClusterType::PairWithWitness],
         timing_profile: "default".to_owned(),
