@@ -25,8 +25,7 @@ fn routine_actions_show_a_preview_and_respect_roles() {
     for word in ["__Host-", "Secure", "HttpOnly", "SameSite"] {
         assert!(entered.header("set-cookie").contains(word), "{entered:?}");
     }
-    // The console caches the status for a second.
-    node.wait_until("the overview to show the configuration", || alice.get("/").body.contains("be1"));
+    node.wait_for_overview(&alice, "be1");
     let first = alice.get("/");
     first.assert_contains(&["be1", "be2", "192.0.2.100", "Drain…"]);
     assert!(first.header("content-security-policy").contains("default-src 'none'"), "{first:?}");

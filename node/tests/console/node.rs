@@ -178,6 +178,12 @@ impl Node {
         browser
     }
 
+    /// Waits until the overview contains `text`. The console caches the status for a second, so a
+    /// change that was made with the CLI, such as the first configuration, appears late.
+    pub fn wait_for_overview(&self, browser: &Browser, text: &str) {
+        self.wait_until(&format!("the overview to show {text}"), || browser.get("/").body.contains(text));
+    }
+
     pub fn admin_state_of(&self, backend: &str) -> String {
         let list: serde_json::Value =
             serde_json::from_str(&self.run_cli_ok(&["backend", "list", "--json"], "")).unwrap();
@@ -196,9 +202,22 @@ pub struct Browser {
 pub struct HttpResponse {
     pub status: u16,
     raw_headers: String,
-    /// The body as text, with invalid UTF-8 replaced.
+    /// The body as text, with invalid UTF-8 replaced, and without its random values.
     pub body: String,
     pub body_bytes: Vec<u8>,
+}
+
+/// Empties the CSRF tokens and the page hashes, whose hexadecimal digits can spell a name such as
+/// `be1`.
+fn without_random_values(page: &str) -> String {
+    ["csrf", "seen"].iter().fold(page.to_owned(), |page, name| {
+        let mark = format!("name=\"{name}\" value=\"");
+        let mut parts: Vec<&str> = page.split(&mark).collect();
+        for part in &mut parts[1..] {
+            *part = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
+        }
+        parts.join(&mark)
+    })
 }
 
 impl std::fmt::Debug for HttpResponse {
@@ -216,8 +235,9 @@ impl HttpResponse {
     /// Returns the value of the first input with this name.
     pub fn input_value(&self, name: &str) -> String {
         let mark = format!("name=\"{name}\" value=\"");
-        let at = self.body.find(&mark).unwrap_or_else(|| panic!("no {name}: {self:#?}")) + mark.len();
-        self.body[at..].split('"').next().unwrap().to_owned()
+        let page = String::from_utf8_lossy(&self.body_bytes);
+        let at = page.find(&mark).unwrap_or_else(|| panic!("no {name}: {self:#?}")) + mark.len();
+        page[at..].split('"').next().unwrap().to_owned()
     }
 
     /// Returns the values that a browser would submit for the page's group, service or backend
@@ -232,7 +252,8 @@ impl HttpResponse {
         };
         let mut values: Vec<(String, String)> = Vec::new();
         let mut is_first_option = false;
-        for element in self.body.split_once("action=\"/edit/").unwrap().1.split('<') {
+        let page = String::from_utf8_lossy(&self.body_bytes);
+        for element in page.split_once("action=\"/edit/").unwrap().1.split('<') {
             let (tag, text) = element.split_once('>').unwrap_or_default();
             let (name, value) =
                 (attribute(tag, "name").unwrap_or_default(), attribute(tag, "value").unwrap_or_default());
@@ -299,7 +320,7 @@ impl Browser {
         HttpResponse {
             status,
             raw_headers: head,
-            body: String::from_utf8_lossy(&bytes).into_owned(),
+            body: without_random_values(&String::from_utf8_lossy(&bytes)),
             body_bytes: bytes,
         }
     }

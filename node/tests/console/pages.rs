@@ -8,6 +8,7 @@ fn node_and_report_pages_render_and_escape_user_input() {
     node.add_user("alice", "operator");
     node.add_user("carol", "viewer");
     let (alice, carol) = (node.logged_in_browser("alice"), node.logged_in_browser("carol"));
+    node.wait_for_overview(&alice, "be1");
     alice.get("/node?name=w").assert_contains(&["Node w", "witness", "CPUs", env!("CARGO_PKG_VERSION")]);
     let shown = alice.get("/node?name=w");
     assert!(shown.body.contains("<pre class=\"log\">"), "{shown:?}");
