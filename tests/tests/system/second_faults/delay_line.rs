@@ -10,6 +10,7 @@ use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
 use komainu_tests::TestBed;
+use komainu_tests::nftables::load_nftables_rules;
 
 use super::fixture::WITNESS;
 
@@ -44,6 +45,7 @@ impl DelayLine {
             bed.host(WITNESS).spawn_thread("udp relay", move || relay_datagrams(relay, target, &for_udp));
             bed.host(WITNESS).spawn_thread("tcp relay", move || relay_connections(relay, target, &for_tcp));
         }
+        block_direct_heartbeats(bed);
         DelayLine(is_dropped)
     }
 }
@@ -52,6 +54,15 @@ impl Drop for DelayLine {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
+}
+
+/// A node that misses a peer also tries that peer's own address, and would bypass the relay from then on.
+fn block_direct_heartbeats(bed: &TestBed) {
+    let port = bed.cluster.cluster_address(WITNESS).port();
+    let chains = ["input", "output"].map(|hook| {
+        format!("chain {hook} {{\ntype filter hook {hook} priority 0;\nudp sport {port} udp dport {port} drop\n}}\n")
+    });
+    load_nftables_rules(bed.host(WITNESS), &format!("table inet relay {{\n{}}}\n", chains.concat())).unwrap();
 }
 
 /// Returns a function that passes data to `deliver` after the delay.

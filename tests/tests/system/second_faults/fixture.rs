@@ -215,7 +215,8 @@ impl Site {
     #[track_caller]
     pub fn force_after_outage(&self, node: &str) {
         self.wait_for_status(node, "a warning that names node force", |s| {
-            s.warnings.iter().any(|warning| warning.text.contains("komainu node force"))
+            // `no_redundancy` names the command too, but while the cluster still serves.
+            s.warnings.iter().any(|w| w.code != "no_redundancy" && w.text.contains("komainu node force"))
         });
         assert_eq!(self.answers(), [false; 3]);
         crate::pair::fixture::force_standalone_mode(&self.bed, node);
