@@ -1,6 +1,7 @@
 //! Samples the counters of the data path and the proxy, and shares what [`komainu_diagnosis`] makes of them.
 
 pub mod sampler;
+mod slow_query;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -16,9 +16,9 @@ use komainu_proto::failure::FailureReason;
 use komainu_state::State;
 use komainu_state::time::unix_time_ms;
 use komainu_system::{lock, saturating_millis};
-use nix::time::ClockId;
 
 use super::SharedOutcomes;
+use super::slow_query::SlowQuery;
 use crate::passive_checks::PassiveCheckRunner;
 use crate::vip_probe::SharedVipProbeResults;
 
@@ -32,10 +32,6 @@ const BUSY_INTERVAL_PER_BACKEND: Duration = Duration::from_micros(300);
 
 const IDLE_INTERVAL_PER_BACKEND: Duration = Duration::from_millis(3);
 
-/// The pause after counting the departed clients is this many times its CPU time. The elapsed time would include
-/// the wait for a CPU, so a busy machine would count too rarely to notice an outage.
-const DEPARTED_CLIENTS_PAUSE_RATIO: u32 = 50;
-
 /// Samples the data path for as long as the node runs.
 pub async fn sample_data_path(
     (lane, probes): (SharedPacketDataPath, Arc<SharedVipProbeResults>),
@@ -43,7 +39,7 @@ pub async fn sample_data_path(
     passive_checks: PassiveCheckRunner,
 ) {
     let mut reader = DataPathReader::default();
-    let read = move |state: &State| {
+    let read = move |state: &Arc<State>| {
         // The listeners of proxied services are in the data path too.
         let (counters, failures) = state.services.first().and_then(|_| lane.poll_clients())?;
         let failures = failures.iter().filter_map(|failure| name_failure(state, failure)).collect();
@@ -63,30 +59,25 @@ pub async fn sample_proxy(
     outcomes: Arc<SharedOutcomes>,
     passive_checks: PassiveCheckRunner,
 ) {
-    let (mut reader, mut next_count_at) = (ProxyReader::default(), Instant::now());
-    let read = move |state: &State| {
+    let (mut reader, mut departed_clients) = (ProxyReader::default(), SlowQuery::new(BUSY_INTERVAL));
+    let read = move |state: &Arc<State>| {
         // Requests that fail late in a replaced process say nothing about the present state.
         let (mut process, now) =
             (state.listeners.first().and_then(|_| statistics.poll_newest_process(state))?, Instant::now());
-        if now >= next_count_at && reader.has_waiting_clients(now) {
-            let cpu_time_before = thread_cpu_time();
-            process.departed_clients = Some(statistics.count_departed_clients(state));
-            let cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
-            next_count_at = Instant::now() + (IDLE_INTERVAL / 2).max(cpu_time * DEPARTED_CLIENTS_PAUSE_RATIO);
-        }
+        // The count lists every socket, which can take seconds, and is due just when a backend stops answering.
+        process.departed_clients = departed_clients.poll(reader.has_waiting_clients(now).then(|| {
+            let (statistics, state) = (statistics.clone(), state.clone());
+            move || statistics.count_departed_clients(&state)
+        }));
         Some(reader.advance(state, &process, statistics.failure_log().take(), now))
     };
     follow_source(Source::Proxy, read, outcomes, passive_checks).await;
 }
 
-fn thread_cpu_time() -> Duration {
-    ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
-}
-
 /// `read` may block. It returns `None` if the source does not respond, or if it has no services.
 async fn follow_source(
     source: Source,
-    mut read: impl FnMut(&State) -> Option<Reading> + Send + 'static,
+    mut read: impl FnMut(&Arc<State>) -> Option<Reading> + Send + 'static,
     outcomes: Arc<SharedOutcomes>,
     mut passive_checks: PassiveCheckRunner,
 ) {
