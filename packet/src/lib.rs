@@ -29,7 +29,7 @@ mod prefetch;
 pub mod reply_routes;
 pub mod segment;
 pub mod tables;
-mod thread;
+pub mod thread;
 pub mod time;
 pub mod vip_routes;
 pub mod wire;

@@ -164,6 +164,30 @@ komainu_tests::system_on_every_lane!(
     connections_survive_a_failover_right_after_a_backend_change,
 );
 
+/// Returns the nice value of the thread called `name` in the daemon of `node`.
+fn thread_nice_value(bed: &TestBed, node: &str, name: &str) -> i32 {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", bed.cluster.node_process(node).pid())).unwrap();
+    let nice = threads.flatten().find_map(|thread| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+        // The name is field 2, and the nice value is field 19 (proc_pid_stat(5)).
+        stat.split_once(&format!("({name}) "))?.1.split(' ').nth(16)?.parse().ok()
+    });
+    nice.unwrap_or_else(|| panic!("{node} has no thread {name}"))
+}
+
+/// With a lower priority, the copies of new connections would wait for a CPU on a busy machine, and a
+/// crash would break those connections.
+#[test]
+fn synchronisation_thread_has_the_raised_priority_of_the_engine_thread() {
+    let bed = TestBed::start(TestCpuDemand::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, true));
+    wait_for_flow_sync(&bed, &bed.wait_for_owner());
+    for node in ["lb1", "lb2"] {
+        let [engine, sync] =
+            ["komainu-lane", "komainu-flows"].map(|name| thread_nice_value(&bed, node, name));
+        assert!(engine < 0 && sync == engine, "{node}: engine {engine}, synchronisation {sync}");
+    }
+}
+
 /// Status reports the flows that a dead standby is missing. A dead standby does not delay
 /// forwarding.
 #[test]

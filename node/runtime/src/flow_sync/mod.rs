@@ -5,8 +5,9 @@
 //! This module adds the socket and the clock. It learns the services, groups and peers from the
 //! replicated state, and the groups that this node owns from [`DataPathState::leases`].
 //!
-//! The thread has its own socket and runs at normal priority, so a flood of connections cannot
-//! delay heartbeats.
+//! The thread has its own socket and no real-time priority, so a flood of connections cannot delay
+//! heartbeats. It has the priority of the engine thread, which would otherwise keep accepting
+//! connections on a busy machine while their copies wait for a CPU.
 
 mod lost_reports;
 mod shared;

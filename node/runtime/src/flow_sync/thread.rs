@@ -13,6 +13,7 @@ use std::time::Duration;
 use komainu_cluster::{ClusterView, MemberView};
 use komainu_packet::engine::{FlowRecord, FlowSnatBinding, FlowUpdate};
 use komainu_packet::lane::{FlowKey, FlowSynchronisation, MAX_FLOW_UPDATES_PER_BATCH, WakeCondition};
+use komainu_packet::thread::raise_thread_priority;
 use komainu_packet::time::BootTime;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role, ServiceId};
 use komainu_protocol::flowsync::{
@@ -109,6 +110,8 @@ impl FlowSyncWorker {
 
     /// Receives, imports and sends flow updates until the stop flag is set.
     pub(super) fn run(mut self) {
+        // If this fails, it also fails for the engine thread, so both still have the same priority.
+        let _ = raise_thread_priority();
         let state = Arc::clone(&self.data_path_state);
         let Some(lane) = state.data_path().flow_sync() else { return };
         let mut buffer = [0; MAX_DATAGRAM_LEN];
