@@ -1,4 +1,4 @@
-//! Small eBPF programs that the lab needs: a drop filter for network faults, and an XDP program
+//! Small eBPF programs that the lab needs: drop filters for network faults, and an XDP program
 //! that passes every frame.
 //!
 //! To cut the link from one sender only, a switch port drops frames by source MAC address in a
@@ -41,12 +41,18 @@ const fn insn(code: u8, dst: u8, src: u8, off: i16, imm: i32) -> Insn {
 
 const MOV64_REG: u8 = 0xbf;
 const MOV64_IMM: u8 = 0xb7;
+const ADD64_IMM: u8 = 0x07;
+const LD_IMM64: u8 = 0x18;
+const LDX_W: u8 = 0x61;
+const STX_W: u8 = 0x63;
+const JEQ_IMM: u8 = 0x15;
 const LD_ABS_H: u8 = 0x28;
 const LD_ABS_W: u8 = 0x20;
 const JNE32_IMM: u8 = 0x56;
 const JGT32_IMM: u8 = 0x26;
 const OPCODE_CALL: u8 = 0x85;
 const OPCODE_EXIT: u8 = 0x95;
+const HELPER_MAP_LOOKUP_ELEM: i32 = 1;
 const HELPER_GET_PRANDOM_U32: i32 = 7;
 /// `TC_ACT_UNSPEC`: continue as if there were no filter.
 const TC_ACT_UNSPEC: i32 = -1;
@@ -96,8 +102,11 @@ struct ProgLoadAttr {
     prog_flags: u32,
 }
 
+const BPF_MAP_CREATE: libc::c_long = 0;
+const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
 const BPF_PROG_LOAD: libc::c_long = 5;
 const BPF_LINK_CREATE: libc::c_long = 28;
+const BPF_MAP_TYPE_HASH: u32 = 1;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_PROG_TYPE_XDP: u32 = 6;
 const BPF_XDP: u32 = 37;
@@ -109,6 +118,96 @@ const XDP_PASS: i32 = 2;
 /// Loads a tc classifier that drops frames according to `rules`.
 pub(crate) fn load_drop_program(rules: &[DropRule]) -> Result<OwnedFd> {
     load_program(BPF_PROG_TYPE_SCHED_CLS, &build_drop_program(rules), "load the eBPF drop filter")
+}
+
+/// The part of `union bpf_attr` that `BPF_MAP_CREATE` reads.
+#[repr(C)]
+struct MapCreateAttr {
+    map_type: u32,
+    key_size: u32,
+    value_size: u32,
+    max_entries: u32,
+}
+
+/// The part of `union bpf_attr` that `BPF_MAP_UPDATE_ELEM` reads.
+#[repr(C)]
+struct MapUpdateAttr {
+    map_fd: u32,
+    padding: u32,
+    key: u64,
+    value: u64,
+    flags: u64,
+}
+
+/// An eBPF map from the interface indexes of a frame's ingress and egress ports to a tc action.
+#[derive(Debug)]
+pub(crate) struct PortPairMap(OwnedFd);
+
+impl PortPairMap {
+    /// Creates an empty map for `capacity` pairs of ports.
+    pub(crate) fn create(capacity: usize) -> Result<PortPairMap> {
+        let mut attr = MapCreateAttr {
+            map_type: BPF_MAP_TYPE_HASH,
+            key_size: size_of::<[u32; 2]>() as u32,
+            value_size: size_of::<i32>() as u32,
+            max_entries: capacity as u32,
+        };
+        // SAFETY: `attr` has the layout that the command expects, and the size argument matches it.
+        // `attr` holds no pointers.
+        let fd = unsafe {
+            libc::syscall(libc::SYS_bpf, BPF_MAP_CREATE, &raw mut attr, size_of::<MapCreateAttr>())
+        };
+        if fd < 0 {
+            return Err(LabError::last_os_error("create an eBPF map"));
+        }
+        // SAFETY: the kernel has just returned this descriptor, so nothing else owns it.
+        Ok(PortPairMap(unsafe { OwnedFd::from_raw_fd(fd as i32) }))
+    }
+
+    /// Sets whether the frames from the first of `ports` to the second are dropped.
+    pub(crate) fn set_dropped(&self, ports: [u32; 2], is_dropped: bool) -> Result<()> {
+        let action = if is_dropped { TC_ACT_SHOT } else { TC_ACT_UNSPEC };
+        let mut attr = MapUpdateAttr {
+            map_fd: self.0.as_raw_fd() as u32,
+            padding: 0,
+            key: ports.as_ptr() as u64,
+            value: (&raw const action) as u64,
+            flags: 0,
+        };
+        // SAFETY: `attr` has the layout that the command expects, and the size argument matches it.
+        // The key and the value have the map's sizes and outlive the call.
+        let result = unsafe {
+            libc::syscall(libc::SYS_bpf, BPF_MAP_UPDATE_ELEM, &raw mut attr, size_of::<MapUpdateAttr>())
+        };
+        if result < 0 { Err(LabError::last_os_error("update an eBPF map")) } else { Ok(()) }
+    }
+
+    /// Loads a tc classifier for the egress of a switch port, which returns the action in this map.
+    pub(crate) fn load_program(&self) -> Result<OwnedFd> {
+        // These are the offsets of two fields in the kernel's `struct __sk_buff`.
+        const INGRESS_IFINDEX: i16 = 36;
+        const IFINDEX: i16 = 40;
+        const BPF_PSEUDO_MAP_FD: u8 = 1;
+        let code = [
+            // Build the key on the stack.
+            insn(LDX_W, 2, 1, INGRESS_IFINDEX, 0),
+            insn(STX_W, 10, 2, -8, 0),
+            insn(LDX_W, 2, 1, IFINDEX, 0),
+            insn(STX_W, 10, 2, -4, 0),
+            // `LD_IMM64` occupies two instructions.
+            insn(LD_IMM64, 1, BPF_PSEUDO_MAP_FD, 0, self.0.as_raw_fd()),
+            insn(0, 0, 0, 0, 0),
+            insn(MOV64_REG, 2, 10, 0, 0),
+            insn(ADD64_IMM, 2, 0, 0, -8),
+            insn(OPCODE_CALL, 0, 0, 0, HELPER_MAP_LOOKUP_ELEM),
+            insn(JEQ_IMM, 0, 0, 2, 0),
+            insn(LDX_W, 0, 0, 0, 0),
+            insn(OPCODE_EXIT, 0, 0, 0, 0),
+            insn(MOV64_IMM, 0, 0, 0, TC_ACT_UNSPEC),
+            insn(OPCODE_EXIT, 0, 0, 0, 0),
+        ];
+        load_program(BPF_PROG_TYPE_SCHED_CLS, &code, "load the eBPF switch filter")
+    }
 }
 
 /// Loads an XDP program that passes every frame. A veth interface needs such a program to receive

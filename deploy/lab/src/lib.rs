@@ -27,6 +27,7 @@ pub mod netns;
 pub mod pcap;
 pub mod process;
 pub mod standard;
+pub mod switch_filter;
 pub mod tap;
 pub mod topology;
 pub mod traffic;

@@ -23,7 +23,7 @@ pub(crate) fn raise_priority() {
 
 /// Gives the calling thread real-time priority, so that it measures the network and not its own
 /// scheduling delay. Without permission, the priority stays unchanged.
-pub(crate) fn set_realtime_priority() {
+pub fn set_realtime_priority() {
     let param = libc::sched_param { sched_priority: 5 };
     // SAFETY: the call reads the struct and changes the calling thread's scheduling, nothing else.
     unsafe {
