@@ -381,12 +381,13 @@ overload: ## hold every limited resource at 120 % for DURATION (180) seconds, an
 	  KOMAINU_OVERLOAD_RATE=$(or $(RATE),5000) KOMAINU_OVERLOAD_CPU_PERCENT=$(or $(CPU_PERCENT),20) \
 	  cargo test --workspace --test system -- --include-ignored --nocapture overload::$(CASES)
 
-chaos: ## inject machine, network, memory and disk failures and compare with keepalived; adds to target/chaos/results.json; CASES=… ROUNDS=N LANES=… CLUSTERS=… PROFILE=… PEERS=… ARGS=--missing|--docs
+chaos: ## inject machine, network, memory and disk failures and compare with keepalived; adds to target/chaos/results.json; CASES=… ROUNDS=N LANES=… CLUSTERS=… PROFILE=… PEERS=… JOBS=N ARGS=--missing|--docs
 	@deploy/setup.sh chaos
 	$(BUILD_RELEASE) --bin chaos
-	$(AS_ROOT) target/release/chaos $(if $(CASES),--cases $(CASES)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
+	$(AS_ROOT) $(if $(KOMAINU_BIN),env KOMAINU_BIN=$(KOMAINU_BIN)) target/release/chaos \
+	    $(if $(CASES),--cases $(CASES)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	    $(if $(LANES),--lanes $(LANES)) $(if $(CLUSTERS),--clusters $(CLUSTERS)) $(if $(PROFILE),--profile $(PROFILE)) \
-	    $(if $(PEERS),--peers $(PEERS)) $(ARGS)
+	    $(if $(PEERS),--peers $(PEERS)) $(if $(JOBS),--jobs $(JOBS)) $(ARGS)
 	$(if $(CASES)$(ARGS),,$(MAKE) random-faults && $(MAKE) fault-matrix)
 
 random-faults: ## inject random, overlapping faults while administrators make changes, for MINUTES (5) from SEED (1); ONLY=availability|safety|witness (needs root or sudo)

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 pub mod bench;
+pub mod disturbance;
 mod root_fs;
 pub mod service;
 pub mod size;

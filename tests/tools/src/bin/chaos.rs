@@ -1,4 +1,5 @@
-//! The binary behind `make chaos`, which runs the fault injection tests in `komainu_tests::chaos`.
+//! The binary behind `make chaos`, which runs the fault injection tests in `komainu_tests::chaos`
+//! and the disturbances in `komainu_tools::disturbance`.
 
 use std::fs;
 use std::io::Write;
@@ -15,18 +16,21 @@ use komainu_tests::chaos::report::{self, BalancerVariantUnderTest, CaseResult};
 use komainu_tests::chaos::results_page::render_page;
 use komainu_tests::chaos::{ChaosCase, ClusterType, LongLivedClients, ProductUnderTest, RoundResult};
 use komainu_tools::bench::report::describe_machine;
+use komainu_tools::disturbance::{self, Disturbance, KomainuVariant, SiteKind};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 const USAGE: &str = "usage: chaos [option VALUE]…   (lists are comma-separated, defaults are in brackets)
-  --cases LIST        cases to run, \"all\" or \"none\"; see --list [all]
+  --cases LIST        cases to run, \"all\", \"disturbances\" or \"none\"; see --list [all]
   --rounds N          rounds per case; a case whose median exceeds its limit continues to 20 [20]
-  --lanes LIST        Komainu data paths, or \"none\" [af_packet,tc,xdp]
-  --clusters LIST     cluster types: three (two balancers and a witness), pair, pair-safety [three]
+  --lanes LIST        Komainu data paths, or \"none\" [af_packet,tc,xdp; for disturbances: auto]
+  --clusters LIST     cluster types: three (two balancers and a witness), pair, pair-safety
+                      [three; for disturbances: three,pair]
   --profile NAME      Komainu's [timing] profile: default or fast [default]
   --peers LIST        keepalived setups to compare with: keepalived-1000ms, keepalived-100ms,
-                      keepalived-20ms, \"all\" or \"none\" [all]
+                      keepalived-20ms, \"all\" or \"none\"; disturbances use only the first [all]
+  --jobs N            labs that run disturbances at the same time [6]
   --modes LIST        forwarding modes: nat, dsr, nat-transparent; the first is also measured with
                       datagrams and new connections [all]
   --connections N     long-lived TCP connections per mode [1000]
@@ -38,11 +42,16 @@ const USAGE: &str = "usage: chaos [option VALUE]…   (lists are comma-separated
   --list              list the cases and exit";
 /// The number of rounds for which the limits on medians are set.
 const FULL_ROUNDS: usize = 20;
+const DEFAULT_JOBS: usize = 6;
 const OUTPUT_DIR: &str = "target/chaos";
 
 #[derive(Debug)]
 struct Options {
     chaos_cases: Vec<ChaosCase>,
+    disturbances: Vec<Disturbance>,
+    disturbance_data_paths: Vec<String>,
+    disturbance_cluster_types: Vec<ClusterType>,
+    jobs: usize,
     rounds_per_case: usize,
     data_paths: Vec<String>,
     cluster_types: Vec<ClusterType>,
@@ -148,8 +157,47 @@ fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
     if options.write_markdown_page {
         fs::write(directory.join("failover.md"), render_page(&entries, &describe_machine()))?;
     }
+    for has_passed in run_disturbances(options, &binary)? {
+        if has_passed { passed += 1 } else { failed += 1 }
+    }
     println!("{passed} passed, {failed} failed");
     Ok(failed == 0)
+}
+
+/// Runs the selected disturbances, and returns whether each of them has passed on each site.
+fn run_disturbances(options: &Options, binary: &Path) -> Result<Vec<bool>> {
+    let mut sites = Vec::new();
+    // `komainu setup` does not write the policy `safety`.
+    let cluster_types = options.disturbance_cluster_types.iter();
+    for cluster_type in cluster_types.filter(|t| **t != ClusterType::PairWithSafetyPolicy) {
+        for data_path in &options.disturbance_data_paths {
+            sites.push(SiteKind::Komainu(KomainuVariant {
+                binary: binary.to_owned(),
+                cluster_type: *cluster_type,
+                data_path: data_path.clone(),
+                extra_node_config: node_config_additions(options),
+            }));
+        }
+    }
+    if options.keepalived_intervals.contains(&disturbance::DEFAULT_ADVERT_INTERVAL) {
+        sites.push(SiteKind::Keepalived);
+    }
+    disturbance::run(&disturbance::Plan {
+        sites,
+        disturbances: options.disturbances.clone(),
+        rounds: options.rounds_per_case,
+        jobs: options.jobs,
+        output_dir: Path::new(OUTPUT_DIR).join(format!("disturbances-{}", std::process::id())),
+    })
+}
+
+/// Returns the TOML tables that `--profile` and `--node-extra` add to every node file.
+fn node_config_additions(options: &Options) -> String {
+    let profile = match options.timing_profile.as_str() {
+        "default" => String::new(),
+        other => format!("[timing]\nprofile = \"{other}\"\n"),
+    };
+    format!("{profile}{}", options.extra_node_config)
 }
 
 /// Returns every Komainu and keepalived configuration on which the cases run.
@@ -288,22 +336,16 @@ impl ChaosCaseRunner<'_> {
         let side: Box<dyn ProductUnderTest> = match (self.advert_interval, self.balancer_variant.cluster_type)
         {
             (Some(advert), _) => Box::new(KeepalivedPair::start(advert)?),
-            (None, shape) => {
-                let profile = match self.options.timing_profile.as_str() {
-                    "default" => String::new(),
-                    other => format!("[timing]\nprofile = \"{other}\"\n"),
-                };
-                Box::new(KomainuCluster::start(&TestClusterOptions {
-                    binary: self.binary.to_owned(),
-                    cluster_type: shape.unwrap_or(ClusterType::PairWithWitness),
-                    data_path: self.balancer_variant.name.clone(),
-                    forwarding_modes: self.options.forwarding_modes.clone(),
-                    health_checks_enabled: true,
-                    extra_node_config: format!("{profile}{}", self.options.extra_node_config),
-                    small_disks: needs.needs_size_limited_disks,
-                    preload_library: needs.ld_preload_library,
-                })?)
-            }
+            (None, shape) => Box::new(KomainuCluster::start(&TestClusterOptions {
+                binary: self.binary.to_owned(),
+                cluster_type: shape.unwrap_or(ClusterType::PairWithWitness),
+                data_path: self.balancer_variant.name.clone(),
+                forwarding_modes: self.options.forwarding_modes.clone(),
+                health_checks_enabled: true,
+                extra_node_config: node_config_additions(self.options),
+                small_disks: needs.needs_size_limited_disks,
+                preload_library: needs.ld_preload_library,
+            })?),
         };
         Ok(ClusterUnderLoad {
             requirements: needs,
@@ -336,9 +378,31 @@ fn build_profile(binary: &Path) -> &'static str {
     if binary.components().any(|c| c.as_os_str() == "release") { "release" } else { "debug" }
 }
 
+/// Replaces the selected cases and disturbances with those in `names`.
+fn select_cases(options: &mut Options, names: &[String]) -> Result<()> {
+    options.chaos_cases.clear();
+    options.disturbances.clear();
+    for name in names {
+        if name == "disturbances" {
+            options.disturbances.extend(Disturbance::ALL);
+        } else if let Some(disturbance) = Disturbance::from_name(name) {
+            options.disturbances.push(disturbance);
+        } else {
+            let case =
+                ChaosCase::from_name(name).with_context(|| format!("unknown case \"{name}\": see --list"))?;
+            options.chaos_cases.push(case);
+        }
+    }
+    Ok(())
+}
+
 fn parse_options() -> Result<Option<Options>> {
     let mut options = Options {
         chaos_cases: ChaosCase::ALL.to_vec(),
+        disturbances: Disturbance::ALL.to_vec(),
+        disturbance_data_paths: vec![disturbance::DEFAULT_DATA_PATH.to_owned()],
+        disturbance_cluster_types: vec![ClusterType::PairWithWitness, ClusterType::Pair],
+        jobs: DEFAULT_JOBS,
         rounds_per_case: FULL_ROUNDS,
         data_paths: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
         cluster_types: vec![ClusterType::PairWithWitness],
@@ -362,17 +426,15 @@ fn parse_options() -> Result<Option<Options>> {
             "--cases" => {
                 let text = value()?;
                 if text != "all" {
-                    options.chaos_cases = list(&text)
-                        .iter()
-                        .map(|name| {
-                            ChaosCase::from_name(name)
-                                .with_context(|| format!("unknown case \"{name}\": see --list"))
-                        })
-                        .collect::<Result<_>>()?;
+                    select_cases(&mut options, &list(&text))?;
                 }
             }
             "--rounds" => options.rounds_per_case = value()?.parse().context("--rounds needs a number")?,
-            "--lanes" => options.data_paths = list(&value()?),
+            "--jobs" => options.jobs = value()?.parse().context("--jobs needs a number")?,
+            "--lanes" => {
+                options.data_paths = list(&value()?);
+                options.disturbance_data_paths.clone_from(&options.data_paths);
+            }
             "--clusters" => {
                 options.cluster_types = list(&value()?)
                     .iter()
@@ -381,6 +443,7 @@ fn parse_options() -> Result<Option<Options>> {
                             .with_context(|| format!("unknown cluster type \"{name}\"\n{USAGE}"))
                     })
                     .collect::<Result<_>>()?;
+                options.disturbance_cluster_types.clone_from(&options.cluster_types);
             }
             "--profile" => {
                 options.timing_profile = value()?;
@@ -423,13 +486,22 @@ fn parse_options() -> Result<Option<Options>> {
                 for case in ChaosCase::ALL {
                     println!("{:<21} {}", case.name(), case.description());
                 }
+                println!("\nDisturbances:");
+                for disturbance in Disturbance::ALL {
+                    println!("{:<21} {}", disturbance.name, disturbance.fault);
+                }
+                return Ok(None);
+            }
+            // The disturbances start this binary as their backends and as the local program.
+            disturbance::server::SERVE_OPTION => {
+                disturbance::server::serve(value()?.parse().context("invalid port")?)?;
                 return Ok(None);
             }
             _ => bail!("unknown option {arg}\n{USAGE}"),
         }
     }
-    if options.rounds_per_case == 0 {
-        bail!("--rounds must be at least 1");
+    if options.rounds_per_case == 0 || options.jobs == 0 {
+        bail!("--rounds and --jobs must be at least 1");
     }
     Ok(Some(options))
 }
