@@ -157,7 +157,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     compiler.args(["-shared", "-fPIC", "-D_GNU_SOURCE", "-o"]).arg(&ahead).arg(&source);
     assert!(compiler.status().unwrap().success());
     // Patch the binary to report a later version. The new version string must have the same length.
-    let (own, later) = (env!("CARGO_PKG_VERSION"), "9.9.9");
+    let (own, later) = (env!("CARGO_PKG_VERSION"), "9.99.9");
     assert_eq!(own.len(), later.len());
     let other = dir.join("later-komainu");
     let pattern = format!("s/{}/{later}/g", own.replace('.', "\\."));
@@ -180,7 +180,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     println!("{messages}");
     for words in [
         "start chrony",
-        "this machine has komainu 9.9.9",
+        "this machine has komainu 9.99.9",
         &format!("the other machine has {own}"),
         "install the same",
     ] {
