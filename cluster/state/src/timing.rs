@@ -81,17 +81,21 @@ pub enum Profile {
     /// Machines must never stall for 15 ms, and disk writes must finish within a few milliseconds.
     /// A longer stall makes a node lose its lease and drop traffic, but never causes two owners.
     Fast,
+    /// Slower timing for machines that stall for up to 2 s. Such a stall interrupts no lease, and a
+    /// failover after a power loss takes about 3 s.
+    Slow,
 }
 
 impl Profile {
     /// All timing profiles.
-    pub const ALL: [Profile; 2] = [Profile::Default, Profile::Fast];
+    pub const ALL: [Profile; 3] = [Profile::Default, Profile::Fast, Profile::Slow];
 
     /// Returns the profile's name in the node file.
     pub fn as_str(self) -> &'static str {
         match self {
             Profile::Default => "default",
             Profile::Fast => "fast",
+            Profile::Slow => "slow",
         }
     }
 
@@ -104,6 +108,13 @@ impl Profile {
                 lease_duration: Duration::from_millis(25),
                 min_election_timeout: Duration::from_millis(35),
                 max_election_timeout: Duration::from_millis(55),
+                ..Timing::default()
+            },
+            Profile::Slow => Timing {
+                heartbeat_interval: Duration::from_millis(100),
+                lease_duration: Duration::from_millis(2300),
+                min_election_timeout: Duration::from_millis(2800),
+                max_election_timeout: Duration::from_millis(3100),
                 ..Timing::default()
             },
         }

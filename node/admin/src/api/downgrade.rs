@@ -111,6 +111,12 @@ fn find_obstacles_in_files(node_file: &Path, format: u8) -> Result<Vec<String>, 
             _ => format!("the previous release does not know the key {key}; remove it from {path}"),
         })
         .collect();
+    if let Some(profile) = file.timing_profile_newer_than(format) {
+        found.push(format!(
+            "the previous release does not know the timing profile \"{}\"; replace it with its values in {path}",
+            profile.as_str()
+        ));
+    }
     let config = NodeConfig::parse(&path, &file.to_text()).map_err(|_| path.clone())?;
     if format <= 9 && config.inside_interfaces.len() > MAX_FURTHER_INTERFACES_IN_FORMAT_9 {
         found.push(format!(

@@ -64,7 +64,7 @@ fn add_node_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
         "komainu_held_up",
         &[],
         "Number of times the machine stalled and delayed its heartbeats by more than half a lease. If it \
-         grows, increase `lease_ms`.",
+         keeps growing, use the timing profile `slow`.",
     );
     add_family(times, unlabelled_sample(stalls.count as f64), into);
     let longest =

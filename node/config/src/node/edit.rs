@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use komainu_proto::domain::NodeId;
+use komainu_proto::domain::{NodeId, same_word};
 use komainu_state::atomic_file::replace_file;
+use komainu_state::timing::Profile;
 use toml_edit::{DocumentMut, Item, TableLike, Value};
 
 use crate::{files, smart_quotes};
@@ -14,6 +15,9 @@ use crate::{files, smart_quotes};
 /// An earlier release rejects a node file that has such a key.
 pub const FIRST_FORMAT_OF_KEYS: &[(&str, u8)] =
     &[("cluster.advertise", 9), ("cluster.no_quorum", 9), ("networks.interfaces", 10)];
+
+/// The format of the first release with the timing profile `slow`.
+const FIRST_FORMAT_WITH_SLOW_PROFILE: u8 = 11;
 
 /// The text of a node file while it is edited.
 #[derive(Clone, Debug)]
@@ -62,6 +66,13 @@ impl NodeFileEditor {
             move |key: &str| key.split('.').try_fold(self.0.as_item(), |item, name| item.get(name)).is_some();
         let newer = FIRST_FORMAT_OF_KEYS.iter().filter(move |(key, first)| *first > format && has_key(key));
         newer.map(|(key, _)| *key)
+    }
+
+    /// Returns the timing profile, if the release with the replication format `format` does not know it.
+    pub fn timing_profile_newer_than(&self, format: u8) -> Option<Profile> {
+        let written = self.0.get("timing")?.get("profile")?.as_str()?;
+        (format < FIRST_FORMAT_WITH_SLOW_PROFILE && same_word(written, Profile::Slow.as_str()))
+            .then_some(Profile::Slow)
     }
 
     /// Sets a key, such as `name` or `cluster.listen`, to a string. A missing table is created.
@@ -147,6 +158,14 @@ fn set_keeping_comment(table: &mut dyn TableLike, key: &str, mut value: Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_profile_is_too_new_for_format_10() {
+        let file = |profile| NodeFileEditor::parse(&format!("[timing]\nprofile = \"{profile}\"\n")).unwrap();
+        assert_eq!(file("Slow").timing_profile_newer_than(10), Some(Profile::Slow));
+        assert_eq!(file("slow").timing_profile_newer_than(11), None);
+        assert_eq!(file("fast").timing_profile_newer_than(10), None);
+    }
 
     #[test]
     fn edits_keep_comments_and_other_peers() {

@@ -136,7 +136,8 @@ pub fn node_keys() -> Vec<Key> {
         },
         describe_keys! { { "timing" }
             /// The defaults of the other keys. `fast` sets a heartbeat interval of 5 ms, a lease of
-            /// 25 ms, and an election timeout of 35 to 55 ms.
+            /// 25 ms, and an election timeout of 35 to 55 ms. `slow` sets 100 ms, 2300 ms, and 2800 to
+            /// 3100 ms.
             profile: String = Profile::Default.as_str().to_owned();
             /// The heartbeat interval, at least 2 ms.
             beat_ms: u32 = millis(timing.heartbeat_interval);

@@ -28,8 +28,8 @@ const STEADY_ROUNDS: usize = 15;
 const MEASURE_ENV_VAR: &str = "KOMAINU_MEASURE_GAPS";
 /// The longest wait for a status. A broken disk shows only at its next test.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timing that the manual recommends for virtual machines.
-pub const VM_TIMING_TOML: &str = "[timing]\nbeat_ms = 500\nlease_ms = 3000\nelection_ms = [3600, 4500]\n";
+/// The timing that the manual recommends for machines that stall all the time.
+pub const SLOW_TIMING_TOML: &str = "[timing]\nprofile = \"slow\"\n";
 
 /// The kinds of cluster.
 #[derive(Clone, Copy, PartialEq)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::delay_line::DelayLine;
-use super::fixture::{Kind, Site, VM_TIMING_TOML, WITNESS};
+use super::fixture::{Kind, SLOW_TIMING_TOML, Site, WITNESS};
 
 /// A voter loses its vote after this time.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -89,7 +89,7 @@ fn table_holds_for_waiting_with_the_default_timing() {
 #[test]
 #[ignore = "long: make second-faults"]
 fn table_holds_for_waiting_with_slow_timing() {
-    run_table(Kind::Witness, VM_TIMING_TOML);
+    run_table(Kind::Witness, SLOW_TIMING_TOML);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn table_holds_for_standalone_with_the_default_timing() {
 #[test]
 #[ignore = "long: make second-faults"]
 fn table_holds_for_standalone_with_slow_timing() {
-    run_table(Kind::WitnessOrStandalone, VM_TIMING_TOML);
+    run_table(Kind::WitnessOrStandalone, SLOW_TIMING_TOML);
 }
 
 #[test]
@@ -138,5 +138,5 @@ fn standby_may_crash_ten_minutes_after_the_witness() {
 #[test]
 #[ignore = "long: make second-faults"]
 fn witness_may_crash_ten_minutes_after_the_standby() {
-    owner_outlives_two_crashes(false, VM_TIMING_TOML);
+    owner_outlives_two_crashes(false, SLOW_TIMING_TOML);
 }
