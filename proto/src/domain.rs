@@ -31,6 +31,9 @@ pub const DEFAULT_UDP_IDLE_MS: u32 = 120_000;
 /// The default preemption delay. A preferred node must be eligible for this long before it takes
 /// its VIP group back.
 pub const DEFAULT_PREEMPT_DELAY_MS: u32 = 2_000;
+/// The failover delay that the tools write for a group with a floating IP or with hooks. It outlasts the
+/// pause of a virtual machine in a backup, and is about as long as keepalived waits.
+pub const RECOMMENDED_FAILOVER_DELAY_MS: u32 = 3_000;
 /// The default weight of a backend.
 pub const DEFAULT_WEIGHT: u32 = 1;
 
@@ -138,6 +141,11 @@ impl Group {
     /// Returns whether any traffic to the group's VIPs goes to the owner's own network stack.
     pub fn delivers_to_host_stack(&self) -> bool {
         self.local || !self.local_ports.is_empty()
+    }
+
+    /// Returns how long the group waits for an owner that has gone silent.
+    pub fn failover_delay(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.failover_delay_ms.unwrap_or(0).into())
     }
 
     /// Returns the longest entry of `subnets` that contains `address`.

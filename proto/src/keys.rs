@@ -87,6 +87,16 @@ macro_rules! group_keys {
             #[key(scope = PREEMPTION, implied = DEFAULT_PREEMPT_DELAY_MS.to_string())]
             #[serde(default, skip_serializing_if = "is_default")]
             preempt_delay_ms in 0..=86_400_000: Option<u32>;
+            /// Failover delay
+            ///
+            /// How long the group waits for an owner that has gone silent, as in a snapshot of its
+            /// virtual machine. Use about 3000 ms for a floating IP or with hooks.
+            ///
+            /// The VIPs do not respond meanwhile. A clean stop, a crash of the daemon and a failed
+            /// check still move the group at once.
+            #[key(implied = "0".to_owned())]
+            #[serde(default, skip_serializing_if = "is_default")]
+            failover_delay_ms in 0..=600_000: Option<u32>;
             /// VIP announcement
             ///
             /// How the network learns which balancer has the VIPs.

@@ -127,6 +127,7 @@ fn is_read_at_run_time(key: &Key, service: &Service) -> bool {
             "group",
             "prefer" | "preempt" | "preempt_delay_ms" | "announce" | "withdraw_when_down" | "track",
         ) => true,
+        ("group", "failover_delay_ms") => true,
         ("group", "track_required" | "track_primary") | ("group.track", "name" | "address") => true,
         ("service.backend", "health_port") => !matches!(check, Icmp | CheckType::None),
         // The replicated state machine, as time passes and backends change.

@@ -344,6 +344,7 @@ mod tests {
                         withdraw_when_down: preempt,
                         track_required: preempt,
                         track_primary: all_active,
+                        failover_delay_ms: preempt.then_some(3_000),
                     }
                 },
             )

@@ -135,11 +135,17 @@ catalogue! {
         GroupReleased "group_released" Warning [] { node: String, epoch: u64 }
             => format!("released by {node}");
 
-        /// A group had no owner because the cluster had no quorum. This event is derived from the
-        /// recorded outages, so `events --follow` and the metrics omit it.
+        /// A group had no owner because the cluster had no quorum, or because its owner had stalled. This event is
+        /// derived from the recorded outages, so `events --follow` and the metrics omit it.
         LeaseExpired "lease_expired" Critical [] { seconds: u64 }
-            => format!("the lease expired while the cluster had no quorum; the group had no owner for \
-                        {seconds} s");
+            => format!("the lease expired during a loss of quorum or a stall of the owner; the group had \
+                        no owner for {seconds} s");
+
+        /// A node's machine or daemon did not run for long enough to endanger its leases. Only that node records
+        /// the event, so `events --follow` and the metrics omit it.
+        NodeStalled "node_stalled" Warning [] { duration_ms: u64 }
+            => format!("the node stalled for {duration_ms} ms, as a virtual machine does in a snapshot, in a \
+                        live migration or on an overloaded host");
 
         /// A node was admitted and is expected to join.
         JoinRequested "join_requested" Info [] { role: Role, address: String }

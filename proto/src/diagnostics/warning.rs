@@ -206,6 +206,14 @@ catalogue! {
              that works, and then `sudo komainu setup --join CODE` on the locked-out node. Otherwise use the same \
              secret_file on both nodes, and restart the node that you changed.";
 
+        /// This node finds no leader, and another node is running with a different cluster secret.
+        ///
+        /// Correct the secret, as `secret_mismatch` describes.
+        NoLeaderWithThisSecret "no_leader_with_this_secret" Critical(NoOutage) [] {}
+            => "This node finds no leader with its cluster secret, and other nodes are running with a different \
+                one. It serves nothing, and cannot tell whether those nodes serve the VIPs.",
+            "Run `komainu status` on the other nodes, and give all nodes the same secret.";
+
         /// This node has missed a rotation of the secret, and a balancer has told it so.
         LockedOut "locked_out" Warning [] {}
             => "This node has missed a rotation of the cluster secret, so it does not serve or take over.",
@@ -216,6 +224,13 @@ catalogue! {
         SecretRotationUnfinished "secret_rotation_unfinished" Warning [] {}
             => "A rotation of the cluster secret was interrupted, so the old secret still admits nodes.",
             "Run `komainu secret rotate` again.";
+
+        /// A group has moved at least three times within ten minutes, each time because its owner went silent.
+        RepeatedFailovers "repeated_failovers" Warning [group] { group: String, moves: u64 }
+            => format!("Group {group} has moved {moves} times in the last ten minutes, because its owner went silent."),
+            "`komainu events` shows whether a node has stalled. Reserve CPU time for virtual machines, and check the \
+             network between the nodes. To sit out the stalls, give the group a failover_delay_ms that is longer, \
+             such as 3000.";
 
         /// A group's `prefer` names a node that has been renamed or removed.
         PreferredNodeMissing "preferred_node_missing" Warning [group] { group: String, node: String }
@@ -287,8 +302,8 @@ catalogue! {
         StandaloneConflict "standalone_conflict" Warning [address] { address: String, term: u64 }
             => format!("This node was in standalone mode, but another host now responds \
                  for {address}. This node has stepped down to avoid a split brain."),
-            "If that host is this node's peer, repair the cluster network between the two nodes. Otherwise remove \
-             the address from that host, or run `komainu node force` here.";
+            "If that host is this node's peer, check the cluster network and the secret of both nodes. Otherwise \
+             remove the address from that host, or run `komainu node force` here.";
 
         /// A balancer that serves alone has found another host on a VIP. It serves its other groups.
         GroupWithheld "group_withheld" Warning [group] { group: String, address: String }
@@ -333,6 +348,14 @@ catalogue! {
             => format!("Peer {node} and the gateway are both unreachable."),
             "This node may be the one that is cut off, so it does not serve. If you are sure that no other \
              balancer serves, run `komainu node force` here.";
+
+        /// A standby has lost the other nodes and all backends at the same time, so it is probably cut off.
+        ///
+        /// Check this node's network.
+        PeerAndBackendsLost "peer_and_backends_lost" Warning [node] { node: String }
+            => format!("Peer {node} and all backends became unreachable at the same time."),
+            "This node may be the one that is cut off, so it takes over only when a backend responds. If you are \
+             sure that no other balancer serves, run `komainu node force` here.";
 
         /// The peer has just stopped responding.
         ///

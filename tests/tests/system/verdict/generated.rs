@@ -37,6 +37,7 @@ const WRONG_VALUES: &[(&[Kind], &str)] = &[
     (&[FloatingIp], "group.managed_by = 'nobody'"),
     (&[FloatingIp], "group.subnets = ['192.0.2.96/28']"),
     (&[FloatingIp], "group.prefer = 'lb2'; group.preempt = true; group.preempt_delay_ms = 0"),
+    (&[FloatingIp], "group.failover_delay_ms = 600000"),
     (&[Nat, FloatingIp], "group.announce = 'route'"),
     (&[Dsr], "group.all_active = true; group.withdraw_when_down = true; group.announce = 'route'"),
     (&[FloatingIp], "group.local = true; group.local_ports = -"),
