@@ -13,7 +13,7 @@
 /* The names are those of SafetyRule in rules.rs. `spin -DWITHOUT=Name` removes one rule. */
 mtype:rule = {
     None,
-    ProbeFirst, TimelineParity, YieldToHigher, YieldIsFinal, CleanStopOnly,
+    ProbeFirst, TimelineParity, YieldToHigher, ServingSideLeads, YieldIsFinal, CleanStopOnly,
     NoCleanStopWhileStarting, DeferToDeafPeer, KeepUntilReplaced, OfferState, AdoptNewer,
     KeepConflict, RemovedAccess, UniqueRevisions, DetectDivergence, LastGoodState, NoEmptyFounding,
     RecoverWithAll
@@ -39,6 +39,8 @@ typedef Node {
     Settings unmerged[3];
     /* In memory. */
     bool is_up, leads_alone, has_yielded, saw_clean_stop;
+    /* The node has demanded that its peer gives up a higher timeline. */
+    bool insists;
     byte pending_timeline
 }
 
@@ -66,6 +68,9 @@ bool has_diverged, was_reverted, could_not_see_peer;
 #define probe_works (network == Connected || network == NoHeartbeats)
 #define probe_allows (!(probe_works && peer.leads_alone) || !RULE(ProbeFirst))
 #define hears_rival (hears(i) && (peer.leads_alone || peer.pending_timeline != 0))
+#define must_insist (me.leads_alone && !peer.leads_alone && RULE(ServingSideLeads))
+/* A node that has yielded retires its store before the meeting ends, so nobody yields to it meanwhile. */
+#define peer_is_retiring (peer.has_yielded && !peer.leads_alone)
 #define rank(i) (has_store(node[i]) * 1000 + node[i].timeline * 10 + node[i].state.lineage * 2 + i)
 #define max(a, b) ((a) > (b) -> (a) : (b))
 
@@ -147,12 +152,25 @@ end:
     :: d_step {
         me.leads_alone && hears_rival && !in_contact && RULE(DeferToDeafPeer) -> me.leads_alone = false
     }
+    /* The lower timeline decides who leads. If both nodes serve, either may have served for longer. */
+    :: d_step {
+        in_contact && has_store(peer) && peer.timeline > me.timeline && me.leads_alone && !me.insists &&
+            !peer.has_yielded && RULE(ServingSideLeads) ->
+        me.insists = true
+    }
+    :: d_step {
+        me.insists && (!in_contact || !has_store(peer) || !has_store(me) || peer.timeline <= me.timeline) ->
+        me.insists = false
+    }
     /* The heartbeat thread yields, and the Raft thread retires the store later. */
     :: d_step {
         in_contact && has_store(me) && has_store(peer) && !me.has_yielded &&
-            (peer.timeline > me.timeline && RULE(YieldToHigher) ||
+            (peer.timeline > me.timeline && !me.insists && !peer_is_retiring && !must_insist && RULE(YieldToHigher) ||
+                peer.timeline < me.timeline && peer.insists && !peer.has_yielded && RULE(YieldToHigher) ||
                 peer.timeline == me.timeline && me.store == Voter && peer.leads_alone &&
                     RULE(DetectDivergence)) ->
+        /* A node that serves yields only to one that serves too, or did so when it insisted. */
+        assert(!me.leads_alone || peer.leads_alone || peer.insists);
         me.has_yielded = true; me.leads_alone = false;
         assert(!peer.has_yielded || was_reverted)
     }
@@ -203,7 +221,7 @@ inline power_off() {
     :: skip
     fi;
     me.is_up = false; me.leads_alone = false; me.has_yielded = false; me.saw_clean_stop = false;
-    me.pending_timeline = 0
+    me.pending_timeline = 0; me.insists = false
 }
 
 inline install_first_state() {

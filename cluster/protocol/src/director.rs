@@ -8,6 +8,7 @@
 //! | alive but ineligible | none, because no other node is eligible | no change: an ineligible owner is better than none |
 //! | alive, gateway unreachable | the owner, if no node reaches its gateway | no change (see below) |
 //! | unreachable, grant still valid | | wait, because the owner may return |
+//! | unreachable or rejoining, within the group's failover delay | | wait, for the same reason |
 //! | unreachable, grant expired | any node | assign |
 //! | unreachable, grant expired | none | release, which leaves the group without an owner |
 //! | restarted and lost its flows | | assign, preferably to a standby that has the flows |
@@ -50,12 +51,14 @@ use crate::gossip::VoteObstacle;
 use crate::handover::{HandoverReason, PendingHandovers};
 use crate::lease::{GroupOwnership, LeaseStateMachine};
 
+mod absence;
 pub(crate) mod candidate;
 mod choice;
 mod eligibility;
 mod reason;
 mod selection;
 
+use self::absence::OwnerAbsences;
 use self::choice::{choose_owner, choose_synced_standby, groups_per_node};
 use self::eligibility::reaches_ready_balancer;
 use self::selection::ReadinessBasedOwnerSelector;
@@ -102,6 +105,7 @@ pub struct OwnershipDirector {
     last_leader_transfer_at: Option<Instant>,
     /// Handovers that are waiting for the new owner to receive the flows.
     pending_handovers: PendingHandovers,
+    owner_absences: OwnerAbsences,
     /// For each node that is eligible to own a group, the time since which it has been eligible
     /// without interruption.
     eligible_since: BTreeMap<NodeId, Instant>,
@@ -186,7 +190,13 @@ impl OwnershipDirector {
         self.track_eligibility(&operational, now);
         let mut load = groups_per_node(state);
         let mut out = Vec::new();
+        self.owner_absences.update(state, lease_core, now);
         for group in &state.groups {
+            let may_wait = !self.withheld_groups.contains(&group.id)
+                && group.owner.is_some_and(|owner| !self.leaving_nodes.contains(&owner));
+            if may_wait && self.owner_absences.is_owner_awaited(group, state, now) {
+                continue;
+            }
             let candidates = self.candidates(group, &operational, now);
             let mut candidates = self
                 .readiness_based_owner_selector

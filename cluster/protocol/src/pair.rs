@@ -7,6 +7,7 @@
 //!
 //! - The peer has been unreachable on every path for longer than any lease that it could hold.
 //! - The arbiter, which is the gateway of the service network, responds.
+//! - Unless the survivor owns every group, a backend responds too.
 //! - No other machine answers for the VIPs. A claimed VIP withholds only its own group.
 //!
 //! A death notice rules out a partition. The survivor then skips the probe, and enters standalone
@@ -20,8 +21,8 @@
 //! lease of one timeline is accepted in another.
 //!
 //! Each timeline has its own range of log indexes and epochs, and a higher timeline has higher
-//! ranges, so both remain comparable across timelines. When two timelines meet, the lower one
-//! yields. That decides only which node leads: the other node rejoins and offers its state, so that
+//! ranges, so both remain comparable across timelines. When two timelines meet, one of
+//! them yields ([`crate::gossip`]). That decides only which node leads: the other node rejoins and offers its state, so that
 //! none of its changes are lost.
 
 use std::collections::BTreeMap;
@@ -81,6 +82,9 @@ pub struct ProbeResult {
     pub request_sent: bool,
     /// Whether the gateway responded, or `None` if this node has no gateway.
     pub gateway_responded: Option<bool>,
+    /// Whether any backend has responded since the probing began, or `None` if this node reached no backend
+    /// before that either.
+    pub backend_responded: Option<bool>,
     /// The groups that another host may be serving, each with an address that the host answered for.
     pub claimed_groups: BTreeMap<GroupId, IpAddr>,
 }

@@ -82,6 +82,10 @@ impl Machine {
             flow_sync
                 .flow_sync_state_machine
                 .set_peers(balancers.map(|m| m.node.id).collect::<Vec<_>>(), now);
+            for group in &state.groups {
+                let current = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
+                flow_sync.flow_sync_state_machine.forget_epochs_of_abandoned_timelines(current);
+            }
         }
         let mine = self.data_path_leases.iter().filter(|(_, lease)| lease.forward_until > now);
         flow_sync.owned_groups = mine
@@ -99,6 +103,7 @@ impl Machine {
                 flow_sync.flow_sync_state_machine.push_change(change, urgency);
             }
         }
+        flow_sync.flow_sync_state_machine.forget_installed_tables();
         flow_sync.flow_sync_state_machine.set_installed_tables_log_index(installed);
         while let Some(dump) = flow_sync.flow_sync_state_machine.next_dump_request() {
             let (piece, next) =

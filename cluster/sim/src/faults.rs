@@ -97,6 +97,8 @@ pub(super) fn build_world(plan: &FaultPlan, verbose: bool) -> World {
     let mut w = World::new(plan.world_seed, &plan.roles, plan.timing_profile.timing());
     w.verbose = verbose;
     w.first_group_is_active_active = plan.all_active;
+    // A short delay lets both kinds of absence occur within a run: those that it outlasts, and longer ones.
+    w.failover_delay_ms = (plan.seed % 5 == 2).then_some(600);
     w.encode_heartbeats = verbose || plan.seed.is_multiple_of(ENCODE_HEARTBEATS_EVERY_N_RUNS);
     // A short timeout lets the votes move within a run. Its own generator keeps the other faults as they are.
     let absence_timeout = Duration::from_millis(Random(plan.seed ^ 0xab5e_4ce0).between(300, 4_000));

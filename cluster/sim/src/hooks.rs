@@ -12,7 +12,7 @@ use std::time::Duration;
 use komainu_proto::domain::GroupId;
 use komainu_protocol::lease::{TenureChange, TenureEnd};
 use komainu_state::time::Instant;
-use komainu_state::timeline::timeline_of_epoch;
+use komainu_state::timeline::{log_branch_base_ownership_epoch, timeline_of_epoch};
 
 use super::world::World;
 
@@ -48,8 +48,14 @@ impl World {
         let machine = machines.get_mut(&node).expect("the node exists in the simulation");
         let Some(process) = &machine.process else { return Ok(()) };
         let state = process.raft_core.applied_state();
-        let has_left =
-            |group: &&GroupId| state.group(**group).and_then(|g| g.owner) != Some(machine.identity.id);
+        // A node without a store does not know whether the leader has kept a group with a failover delay for it.
+        let may_be_kept = |group: GroupId| {
+            let known = process.raft_core.state_copy().and_then(|copy| copy.group(group));
+            known.is_some_and(|known| !known.config.failover_delay().is_zero())
+        };
+        let has_left = |group: &&GroupId| {
+            state.group(**group).and_then(|g| g.owner) != Some(machine.identity.id) && !may_be_kept(**group)
+        };
         // A node that enters standalone mode acts on its new state only once that state is on disk.
         let is_state_active = process.lease_core.lock().gossip().raft_id() == process.raft_core.raft_id();
         if let Some(group) = machine.hooks.gained_groups.keys().find(has_left).filter(|_| is_state_active) {
@@ -66,8 +72,9 @@ impl World {
                 continue;
             }
             owners_by_epoch.insert((group, epoch), node);
-            if let Some(before) =
-                before.filter(|b| *b < epoch && timeline_of_epoch(*b) == timeline_of_epoch(epoch))
+            // After a change of timeline, every earlier epoch of the new timeline counts.
+            let timeline_began = log_branch_base_ownership_epoch(timeline_of_epoch(epoch));
+            if let Some(before) = before.filter(|b| *b < epoch).map(|before| before.max(timeline_began))
                 && !invariant_checker.has_forgotten_writes
                 && owners_by_epoch.range((group, before)..(group, epoch)).any(|(_, owner)| *owner != node)
             {

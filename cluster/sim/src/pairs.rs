@@ -41,6 +41,7 @@ impl World {
         self.cut_links.clear();
         self.service_network.cut_links.clear();
         self.service_network.nodes_without_gateway.clear();
+        self.service_network.nodes_without_backends.clear();
         self.nodes_without_tcp.clear();
         self.nodes_without_udp.clear();
         self.links_without_tcp.clear();
@@ -187,6 +188,7 @@ impl World {
             return Ok(());
         }
         let arbiter = Some(!self.service_network.nodes_without_gateway.contains(&node));
+        let backend_responded = Some(!self.service_network.nodes_without_backends.contains(&node));
         let machine = self.machine(node);
         machine.service_network_probe = Some(RunningNetworkProbe {
             started_at: now.monotonic,
@@ -200,6 +202,7 @@ impl World {
             ended_at: now.monotonic,
             request_sent: true,
             gateway_responded: arbiter,
+            backend_responded,
             claimed_groups: probe.claimed_groups.into_iter().map(with_address).collect(),
         };
         p.raft_core.handle_network_probe_result(result, now);

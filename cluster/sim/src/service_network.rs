@@ -15,6 +15,8 @@ pub struct ServiceNetwork {
     pub cut_links: BTreeSet<(u64, u64)>,
     /// The nodes that cannot reach the gateway.
     pub nodes_without_gateway: BTreeSet<u64>,
+    /// The nodes that have lost every backend.
+    pub nodes_without_backends: BTreeSet<u64>,
     /// The groups for one of whose VIPs a host outside the cluster answers.
     pub groups_claimed_by_a_host: BTreeSet<GroupId>,
     /// The time at which the two nodes last became mutually reachable.

@@ -76,6 +76,8 @@ pub struct World {
     pub client_flows: Option<SimulatedClientFlows>,
     /// Whether the first VIP group is active/active (`all_active`).
     pub first_group_is_active_active: bool,
+    /// The failover delay of the last VIP group.
+    pub failover_delay_ms: Option<u32>,
     /// The number of heartbeats sent, and their total size if they are encoded.
     pub heartbeat_stats: (u64, u64),
     /// The number of datagrams of any kind that the nodes have sent.
@@ -134,6 +136,7 @@ impl World {
             simulated_admin_clients: SimulatedAdminClients::default(),
             client_flows: None,
             first_group_is_active_active: false,
+            failover_delay_ms: None,
             heartbeat_stats: (0, 0),
             datagram_count: 0,
             raft_timer_run_count: 0,
@@ -270,6 +273,9 @@ impl World {
         let mut document = test_document(groups, n);
         if let Some(group) = document.groups.first_mut().filter(|_| self.first_group_is_active_active) {
             (group.announce, group.all_active) = (Announce::Route, true);
+        }
+        if let Some(group) = document.groups.last_mut() {
+            group.failover_delay_ms = self.failover_delay_ms;
         }
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         let id = Some(ProposalId { session: 1, sequence: n });

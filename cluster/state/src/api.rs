@@ -93,6 +93,15 @@ impl SelfHealth {
         self.can_serve() && self.gateway_reachable != Some(false)
     }
 
+    /// Returns why the node is ineligible. A daemon reports no reason until it has checked its links.
+    pub fn describe_ineligibility(&self) -> &str {
+        if self.ineligible_reason.is_empty() {
+            "its daemon is still starting"
+        } else {
+            &self.ineligible_reason
+        }
+    }
+
     /// Returns whether the node is eligible and fails no readiness check.
     pub fn is_ready_for_every_group(&self) -> bool {
         let fails_a_check = |r: &Readiness| r.unready_groups.values().any(|group| group.failing_services > 0);

@@ -8,6 +8,15 @@ use crate::author::AUTOMATIC_CHANGE_AUTHOR;
 
 /// The start of the action of a rollback, which the revision follows. Every release stores this text.
 pub(super) const ROLLBACK_ACTION_PREFIX: &str = "rollback of ";
+/// The reason of a move after the owner has gone silent. It follows the owner's name. Every release stores
+/// this text.
+pub const OWNER_UNREACHABLE_REASON: &str = "is unreachable";
+/// The reason of a move to a node that has lost its peers. It follows that node's name. Every release stores
+/// this text.
+pub const STANDALONE_TAKEOVER_REASON: &str = "is in standalone mode";
+/// The reason why the leader has marked the proxy of an unreachable balancer down. Every release stores this
+/// text.
+pub const SILENT_PROXY_REASON: &str = "the node is silent";
 
 /// The category of an [`Event`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -114,6 +123,18 @@ impl Event {
         let of_cluster =
             self.who.strip_prefix(AUTOMATIC_CHANGE_AUTHOR).and_then(|rest| rest.strip_prefix(": "));
         of_cluster.map_or((&self.who, ""), |why| (AUTOMATIC_CHANGE_AUTHOR, why))
+    }
+
+    /// Returns whether the event assigns a group because its former owner has gone silent.
+    pub fn is_takeover_from_silent_owner(&self) -> bool {
+        let (_, reason) = self.actor_and_reason();
+        matches!(self.data, EventData::GroupAssigned { .. })
+            && [OWNER_UNREACHABLE_REASON, STANDALONE_TAKEOVER_REASON].iter().any(|end| reason.ends_with(end))
+    }
+
+    /// Returns whether the event marks a proxy down only because its balancer is unreachable.
+    pub fn is_proxy_of_silent_node(&self) -> bool {
+        matches!(&self.data, EventData::ProxyDown { reason } if reason == SILENT_PROXY_REASON)
     }
 
     /// Returns the revision that was undone, if the event is a rollback.

@@ -109,7 +109,9 @@ mod validate;
 pub use certificate::{Certificate, ReplacedCertificate};
 pub use certificates::{MAX_CERTIFICATES, MAX_ENCRYPTED_CERTIFICATE_LEN};
 pub use change::{Change, Command, HealthUpdate, MAX_COMMAND_LEN};
-pub use events::{Event, EventKind};
+pub use events::{
+    Event, EventKind, OWNER_UNREACHABLE_REASON, SILENT_PROXY_REASON, STANDALONE_TAKEOVER_REASON,
+};
 pub use formats::DecodeError;
 pub use limits::{
     MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_CONFLICTS, MAX_EVENTS, MAX_GROUP_ADDRESSES, MAX_GROUPS,

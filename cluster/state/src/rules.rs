@@ -94,6 +94,10 @@ pub enum SafetyRule {
     NoChangeInMemory,
     /// An owner applies its own health check results while they cannot be committed.
     LocalHealth,
+    /// The wait for a quorum begins again when a member or the gateway is back.
+    WaitAfterContact,
+    /// A standby that has lost every member and every backend at once does not take over.
+    WaitForBackend,
 
     // The remaining rules concern standalone mode and lost stores.
     /// A node that serves alone takes a group only after a probe has found no other host on its VIPs.
@@ -102,6 +106,8 @@ pub enum SafetyRule {
     TimelineParity,
     /// A node gives up its timeline when a higher one answers its heartbeats.
     YieldToHigher,
+    /// When two timelines meet, the side with the majority leads, or else the side that has been serving.
+    ServingSideLeads,
     /// A node that has yielded does not activate a timeline that it was still writing.
     YieldIsFinal,
     /// With `pair = "safety"`, a node continues alone only after its peer has stopped cleanly.
@@ -134,7 +140,7 @@ pub enum SafetyRule {
 
 impl SafetyRule {
     /// All rules.
-    pub const ALL: [SafetyRule; 55] = [
+    pub const ALL: [SafetyRule; 58] = [
         SafetyRule::QuorumLease,
         SafetyRule::Promise,
         SafetyRule::StartWait,
@@ -173,9 +179,12 @@ impl SafetyRule {
         SafetyRule::NoPromotionInMemory,
         SafetyRule::NoChangeInMemory,
         SafetyRule::LocalHealth,
+        SafetyRule::WaitAfterContact,
+        SafetyRule::WaitForBackend,
         SafetyRule::ProbeFirst,
         SafetyRule::TimelineParity,
         SafetyRule::YieldToHigher,
+        SafetyRule::ServingSideLeads,
         SafetyRule::YieldIsFinal,
         SafetyRule::CleanStopOnly,
         SafetyRule::NoCleanStopWhileStarting,

@@ -29,7 +29,7 @@ pub enum StandaloneCause<'a> {
 
 impl State {
     /// Enters standalone mode, which starts a new log history (timeline) with this node as the only
-    /// Raft voter. The other members lose their votes and their VIP groups.
+    /// Raft voter. The other members lose their votes, and their VIP groups unless those have a failover delay.
     ///
     /// # Panics
     /// Panics if `term` is not greater than the previous timeline.
@@ -67,6 +67,10 @@ impl State {
                 // This node stays the owner of the VIP group, but the epoch is incremented. The
                 // node needs a new lease and new forwarding tables in standalone mode.
                 group.epoch += 1;
+                group.assigned_index = self.index;
+            } else if cause == StandaloneCause::PeerLost && !group.config.failover_delay().is_zero() {
+                // The leader moves the group when the delay has passed. Until then, the unchanged base
+                // epoch tells a returning owner that no other node has had the group.
                 group.assigned_index = self.index;
             } else {
                 group.owner = None;

@@ -32,7 +32,17 @@ pub fn log_branch_base_group_id(timeline: u64) -> u32 {
     timeline.saturating_mul(GROUP_IDS_PER_LOG_BRANCH).min(MAX_BASE_GROUP_ID) as u32
 }
 
+/// Returns the timeline that a Raft log index belongs to.
+pub fn timeline_of_index(index: u64) -> u64 {
+    index >> INDEX_BITS_PER_LOG_BRANCH
+}
+
 /// Returns the timeline that an ownership epoch belongs to.
 pub fn timeline_of_epoch(epoch: u64) -> u64 {
     epoch >> EPOCH_BITS_PER_LOG_BRANCH
+}
+
+/// Returns whether the group has had no change of owner since the timeline of `epoch` began.
+pub fn is_base_epoch(epoch: u64) -> bool {
+    epoch == log_branch_base_ownership_epoch(timeline_of_epoch(epoch))
 }

@@ -9,6 +9,8 @@ pub(super) const RAFT_ID_KEY: &[u8] = b"m/raft_id";
 /// Key of the Raft ID that was last retired. Earlier releases ignore it, and may write a new Raft ID
 /// beside it.
 pub(super) const RETIRED_RAFT_ID_KEY: &[u8] = b"m/retired";
+/// Key of the highest term at the last retirement. Earlier releases ignore it.
+pub(super) const ABANDONED_TERM_KEY: &[u8] = b"m/abandoned_term";
 /// Key of the term, vote and commit index.
 pub(super) const HARD_STATE_KEY: &[u8] = b"m/hard_state";
 /// Key of the reference to the current snapshot file.

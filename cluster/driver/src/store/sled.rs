@@ -59,8 +59,8 @@ use raft::eraftpb::{Entry, Snapshot};
 
 use super::copies::{self, UnmergedFiles};
 use super::record::{
-    self, ENTRY_KEY_PREFIX, HARD_STATE_KEY, RAFT_ID_KEY, RETIRED_RAFT_ID_KEY, SNAPSHOT_KEY,
-    WRITE_SEQUENCE_KEY,
+    self, ABANDONED_TERM_KEY, ENTRY_KEY_PREFIX, HARD_STATE_KEY, RAFT_ID_KEY, RETIRED_RAFT_ID_KEY,
+    SNAPSHOT_KEY, WRITE_SEQUENCE_KEY,
 };
 use super::release::{entry_format, newest_format};
 use super::reserve::DiskReserve;
@@ -363,12 +363,15 @@ impl VerifiedSledDatabase {
         let (raft_id, hard_state, snapshot_reference) =
             (meta(RAFT_ID_KEY)?, meta(HARD_STATE_KEY)?, meta(SNAPSHOT_KEY)?);
         let retired_raft_id = meta(RETIRED_RAFT_ID_KEY)?;
-        self.last_write_seq = match meta(WRITE_SEQUENCE_KEY)? {
-            Some(bytes) => u64::from_be_bytes(
-                bytes.try_into().map_err(|_| "the stored write counter has an invalid length")?,
-            ),
-            None => 0,
+        let number = |key: &[u8], name: &str| match meta(key)? {
+            Some(bytes) => bytes
+                .try_into()
+                .map(u64::from_be_bytes)
+                .map_err(|_| format!("the stored {name} has an invalid length")),
+            None => Ok(0),
         };
+        let abandoned_term = number(ABANDONED_TERM_KEY, "abandoned term")?;
+        self.last_write_seq = number(WRITE_SEQUENCE_KEY, "write counter")?;
         if let Some(written) =
             read_last_write_seq(&self.last_write_seq_file).filter(|&written| written > self.last_write_seq)
         {
@@ -422,6 +425,7 @@ impl VerifiedSledDatabase {
             entries,
             store_write_count: self.last_write_seq,
             is_retired,
+            abandoned_term,
         });
         Ok(())
     }
@@ -574,6 +578,9 @@ impl SledStore {
         }
         if let Some(raft_id) = write.retired_raft_id {
             put(&mut batch, RETIRED_RAFT_ID_KEY, &raft_id.0.to_be_bytes());
+        }
+        if let Some(term) = write.abandoned_term {
+            put(&mut batch, ABANDONED_TERM_KEY, &term.to_be_bytes());
         }
         if let Some(hard_state) = &write.hard_state {
             put(&mut batch, HARD_STATE_KEY, &record::encode_hard_state(hard_state));

@@ -351,6 +351,7 @@ fn files_after_crash() -> (Vec<(PathBuf, Vec<u8>)>, RestoredStore) {
         snapshot: test_snapshot(1, 1, 30).expect("made"),
         entries: vec![test_log_entry(2, 1, 100), test_log_entry(3, 2, 50)],
         store_write_count: 5,
+        abandoned_term: 0,
     };
     (files, expected)
 }
@@ -592,16 +593,22 @@ fn state_copy(user: &str) -> StateCopy {
 fn retired_store_keeps_its_log_until_it_has_a_new_raft_id() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut disk = open(dir.path()).expect("opens").store;
-    let retire = StoreWrite { retired_raft_id: initial_write().raft_id, ..log_append_write(Vec::new()) };
+    let retire = StoreWrite {
+        retired_raft_id: initial_write().raft_id,
+        abandoned_term: Some(9),
+        ..log_append_write(Vec::new())
+    };
     for write in [initial_write(), log_append_write(vec![test_log_entry(1, 1, 10)]), retire] {
         disk.write(&write).expect("writes");
     }
     drop(disk);
     let (mut disk, restored) = reopen_store(dir.path());
     assert_eq!((restored.is_retired, indexes_and_terms(&restored)), (true, vec![(1, 1)]));
-    disk.write(&StoreWrite { raft_id: Some(RaftId(0x2_0001)), ..initial_write() }).expect("writes");
+    disk.write(&StoreWrite { raft_id: Some(RaftId(0x2_0001)), erase_store: true, ..initial_write() })
+        .expect("writes");
     drop(disk);
-    assert!(!reopen_store(dir.path()).1.is_retired);
+    let (_, restored) = reopen_store(dir.path());
+    assert_eq!((restored.is_retired, restored.abandoned_term), (false, 9));
 }
 
 #[test]

@@ -55,6 +55,7 @@
 //! | `bootstrap` | bootstrapping a new cluster |
 //! | `standalone`, `pair_status` | entering and leaving standalone mode |
 //! | `network_check` | the check that a balancer passes before it serves alone |
+//! | `silent_proxies` | when the proxy of an unreachable balancer is marked down |
 //! | `state_copies` | copies of the state outside the log, and offering them to the leader |
 //! | `divergence` | logs that have diverged on one timeline, after a restore from backup |
 //! | `recovery` | continuing when too few stores are left for a quorum |
@@ -82,6 +83,7 @@ mod raft_core;
 mod recovery;
 mod replica;
 mod requests;
+mod silent_proxies;
 mod standalone;
 mod state_copies;
 mod transfer;

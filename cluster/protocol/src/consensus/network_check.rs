@@ -1,5 +1,6 @@
 //! The check that a balancer passes before it serves without a quorum of the members: its gateway
-//! responds, and no other host answers for the VIPs.
+//! responds, and no other host answers for the VIPs. A standby that has lost all members also needs a response
+//! from a backend, because it may be cut off from everything but its gateway.
 //!
 //! If a host answers for only some groups, the balancer serves the others. It *withholds* the claimed
 //! groups, and keeps probing until they are free.
@@ -14,6 +15,7 @@ use komainu_state::time::Instant;
 
 use super::api::Output;
 use super::replica::Replica;
+use crate::lease::LeaseStateMachine;
 use crate::pair::{MAX_NETWORK_PROBE_AGE, ProbeResult};
 
 /// Beside a claimed group, another one counts as free after it has been probed for this long. The
@@ -23,10 +25,16 @@ const CLAIM_OBSERVATION_TIME: Duration = Duration::from_secs(1);
 const CLAIM_LIFETIME: Duration = Duration::from_secs(3);
 /// By this uptime, a switch port forwards even with classic spanning tree, which blocks it for 50 s.
 const MAX_SWITCH_PORT_DELAY: Duration = Duration::from_secs(90);
+/// A balancer whose gateway is back waits for the other nodes as long as the gateway was away, but at most this
+/// long. The ports of a switch do not all recover at the same moment.
+const MAX_WAIT_AFTER_GATEWAY_RETURNS: Duration = Duration::from_secs(1);
+/// A standby waits at most this long for a backend if a group has a floating IP, which needs no backend. All
+/// backends may have failed together with the owner, for example on one hypervisor.
+const MAX_BACKEND_WAIT_WITH_FLOATING_IP: Duration = Duration::from_secs(30);
 
 /// The reason why a balancer wants to serve alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+enum Purpose {
     /// The balancer would start a timeline, while the other nodes may still have a quorum.
     TakeOver,
     /// The balancer is the only voter, and has restarted or stalled. Without a gateway, no other
@@ -38,7 +46,12 @@ pub(super) enum Purpose {
 #[derive(Debug, Default)]
 pub(super) struct NetworkCheck {
     last_probe: Option<ProbeResult>,
-    is_probing: bool,
+    /// The time at which the probing began, while it lasts.
+    probing_since: Option<Instant>,
+    /// The start of the first probe in this period to which the gateway did not respond.
+    gateway_lost_at: Option<Instant>,
+    /// The end of the wait for the other nodes that follows the gateway's return.
+    takeover_not_before: Option<Instant>,
     /// The claimed groups, each with an address and the time at which a host last answered for it.
     claims: BTreeMap<GroupId, (IpAddr, Instant)>,
     claimed_since: Instant,
@@ -74,19 +87,71 @@ impl NetworkCheck {
         if self.claims.is_empty() {
             self.claimed_since = probe.started_at;
         }
-        for (group, address) in probe.claimed_groups.iter().filter(|_| self.is_probing) {
+        for (group, address) in probe.claimed_groups.iter().filter(|_| self.probing_since.is_some()) {
             // A claim never takes away a group that this node already serves.
             if !self.is_withholding || self.claims.contains_key(group) {
                 self.claims.insert(*group, (*address, now));
             }
         }
         self.is_withholding &= !self.claims.is_empty();
+        if self.probing_since.is_some_and(|since| probe.started_at >= since) {
+            self.record_gateway_response(&probe);
+        }
         self.last_probe = Some(probe);
+    }
+
+    /// Only the gateway's first return counts, because a gateway may limit the rate of its responses.
+    fn record_gateway_response(&mut self, probe: &ProbeResult) {
+        match (probe.gateway_responded, self.gateway_lost_at) {
+            (Some(false), None) => self.gateway_lost_at = Some(probe.started_at),
+            (Some(true), Some(lost_at)) if !SafetyRule::WaitAfterContact.is_disabled() => {
+                let wait = probe.started_at.duration_since(lost_at).min(MAX_WAIT_AFTER_GATEWAY_RETURNS);
+                self.takeover_not_before.get_or_insert(probe.ended_at.saturating_add(wait));
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether this node has lost all backends while it was probing.
+    pub(super) fn has_lost_backends(&self) -> bool {
+        self.probing_since.is_some()
+            && self.last_probe.as_ref().is_some_and(|p| p.backend_responded == Some(false))
+    }
+
+    /// Returns whether this node is a standby that has lost every member and every backend at once.
+    pub(super) fn waits_for_backend(&self, replica: &Replica, lease_core: &LeaseStateMachine) -> bool {
+        let Some((state, since)) = replica.own_state().zip(self.probing_since) else { return false };
+        let is_standby = state.groups.iter().any(|group| group.owner != Some(replica.raft_id.node()));
+        let has_floating_ip = state.groups.iter().any(|group| group.config.delivers_to_host_stack());
+        let has_waited_enough = has_floating_ip
+            && replica.now.monotonic.duration_since(since) >= MAX_BACKEND_WAIT_WITH_FLOATING_IP;
+        self.has_lost_backends()
+            && is_standby
+            && !has_waited_enough
+            && lease_core.peers().all(|peer| !peer.alive)
+            && !SafetyRule::WaitForBackend.is_disabled()
+    }
+
+    /// Returns whether a recent probe that started at `not_before` or later lets this node start a timeline.
+    pub(super) fn pass_for_takeover(
+        &mut self,
+        replica: &Replica,
+        lease_core: &LeaseStateMachine,
+        not_before: Instant,
+    ) -> bool {
+        self.takeover_not_before.is_none_or(|at| replica.now.monotonic >= at)
+            && !self.waits_for_backend(replica, lease_core)
+            && self.pass(replica, Purpose::TakeOver, not_before)
+    }
+
+    /// Returns whether a recent probe that started at `not_before` or later lets the only voter lead again.
+    pub(super) fn pass_for_resumption(&mut self, replica: &Replica, not_before: Instant) -> bool {
+        self.pass(replica, Purpose::Resume, not_before)
     }
 
     /// Returns whether a recent probe that started at `not_before` or later lets this node serve. The
     /// claimed groups are then withheld.
-    pub(super) fn pass(&mut self, replica: &Replica, purpose: Purpose, not_before: Instant) -> bool {
+    fn pass(&mut self, replica: &Replica, purpose: Purpose, not_before: Instant) -> bool {
         let is_usable = |probe: &&ProbeResult| {
             let needs_no_gateway = purpose == Purpose::Resume
                 && probe.started_at.duration_since(Instant::default()) >= MAX_SWITCH_PORT_DELAY;
@@ -120,8 +185,11 @@ impl NetworkCheck {
         let enabled = is_needed || self.is_withholding;
         if !enabled {
             self.claims.clear();
+            self.gateway_lost_at = None;
+            self.takeover_not_before = None;
         }
-        if std::mem::replace(&mut self.is_probing, enabled) != enabled {
+        if self.probing_since.is_some() != enabled {
+            self.probing_since = enabled.then_some(replica.now.monotonic);
             replica.outputs.push_back(Output::ProbeServiceNetwork { enabled });
         }
     }

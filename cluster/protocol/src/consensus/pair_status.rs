@@ -43,6 +43,8 @@ pub struct TwoNodeClusterStatus {
     pub gateway_responded: Option<bool>,
     /// The groups that another host may be serving, each with an address that the host answers for.
     pub claimed_groups: BTreeMap<GroupId, IpAddr>,
+    /// Whether this standby does not take over, because it has lost every member and every backend at once.
+    pub is_waiting_for_backend: bool,
     pub only_voter_obstacle: Option<OnlyVoterObstacle>,
     /// Whether a balancer has reported that this node's secret is retired.
     pub is_locked_out: bool,
@@ -63,6 +65,7 @@ impl TwoNodeClusterStatus {
             peer_unreachable_duration: None,
             gateway_responded: None,
             claimed_groups: BTreeMap::new(),
+            is_waiting_for_backend: false,
             only_voter_obstacle: None,
             is_locked_out: false,
         }
@@ -83,7 +86,7 @@ impl TwoNodeClusterStatus {
         let peer =
             |s: &TwoNodeClusterStatus| s.peer.clone().map(|peer| s.has_exactly_two_balancers.then_some(peer));
         let kept = |s: &TwoNodeClusterStatus| {
-            let losses = (s.peer_unreachable_duration.is_some(), s.is_quorum_lost);
+            let losses = (s.peer_unreachable_duration.is_some(), s.is_quorum_lost, s.is_waiting_for_backend);
             (s.policy, peer(s), s.other_nodes.clone(), losses, found(s))
         };
         kept(self) == kept(other)

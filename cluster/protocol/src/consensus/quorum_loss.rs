@@ -36,6 +36,9 @@ pub(super) fn lost_since(replica: &Replica, lease_core: &LeaseStateMachine) -> O
     let stranded_since =
         stranded_since(replica, lease_core).or(waits_for_sick_leader_since(replica, lease_core));
     let at = stranded_since.map_or(at, |since| at.min(since.saturating_add(timeout)));
+    // A member that has just come back needs time for an election.
+    let restored_at = lease_core.gossip().contact_restored_at();
+    let at = restored_at.map_or(at, |restored_at| at.max(restored_at.saturating_add(timeout)));
     let is_over = |at: Instant| replica.now.monotonic >= at;
     if !is_over(at)
         || replica.conf_state.voters == [replica.raft_id.0]

@@ -34,6 +34,7 @@ use super::quorum_loss;
 use super::recovery::Recovery;
 use super::replica::{Replica, StartError, decode_command};
 use super::requests::PendingRequests;
+use super::silent_proxies;
 use super::standalone::{self, StandaloneTracker};
 use super::state_copies;
 use super::transfer::LeadershipTransfer;
@@ -745,11 +746,13 @@ impl RaftStateMachine {
                 )
             })
             .collect();
+        let delays = state.groups.iter().map(|group| (group.id, group.config.failover_delay()));
         // There may be many backends, so compute the changes before taking the lock.
         let applied = AppliedState {
             index: state.index,
             history: divergence::own_digest(replica),
             assignments,
+            failover_delays: delays.filter(|(_, delay)| !delay.is_zero()).collect(),
             all_active_groups: state.groups.iter().filter(|g| g.config.all_active).map(|g| g.id).collect(),
             drained: &state.drained,
             changed_health: if all {
@@ -1012,15 +1015,9 @@ impl RaftStateMachine {
         {
             return;
         }
-        let dead = {
-            let lease_core = replica.lock_lease_state_machine();
-            let is_unreachable =
-                |n: &&NodeId| **n != replica.raft_id.node() && lease_core.peer(**n).is_none_or(|p| !p.alive);
-            replica.applied_state.proxies.iter().find(is_unreachable).copied()
-        };
-        if let Some(node) = dead {
+        if let Some(node) = silent_proxies::proxy_to_mark_down(replica) {
             self.last_proxy_down_proposal_at = Some(now);
-            let reason = "the node is silent".to_owned();
+            let reason = komainu_state::SILENT_PROXY_REASON.to_owned();
             self.leadership.propose(replica, Change::Proxy { node, serves: false, reason }, "");
         }
     }

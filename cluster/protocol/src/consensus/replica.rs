@@ -137,6 +137,7 @@ impl Replica {
             timeline: data.cluster_state.timeline,
             term: hard_state.term,
             last_log_index: restored_through,
+            abandoned_term: restored.as_ref().map_or(0, |r| r.abandoned_term),
             write_count: restored.as_ref().map_or(0, |r| r.store_write_count),
             state_copy_index: state_copies.best_index(),
         };

@@ -4,8 +4,8 @@
 //! give the reasoning.
 //!
 //! ```text
-//!           peer exited, or peer unreachable                a higher timeline
-//!           and network probed, or forced                   echoes this node's heartbeat
+//!           peer exited, or peer unreachable                this node yields to
+//!           and network probed, or forced                   another timeline
 //!   paired ─────────────────────────────────▶ standalone ───────────────────────┐
 //!     ▲                                        │    ▲                           │
 //!     │◀───────────────────────────────────────┘    │ peer unreachable and      ▼
@@ -25,7 +25,7 @@ use komainu_state::{Member, StandaloneCause};
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState};
 
 use super::api::RequestError;
-use super::network_check::{NetworkCheck, Purpose};
+use super::network_check::NetworkCheck;
 use super::pair_status::{OnlyVoterObstacle, TwoNodeClusterStatus};
 use super::quorum_loss;
 use super::replica::Replica;
@@ -118,6 +118,7 @@ impl StandaloneTracker {
             peer_unreachable_duration: unreachable_time,
             gateway_responded: self.network_check.last_probe().and_then(|probe| probe.gateway_responded),
             claimed_groups: self.network_check.claimed_groups(),
+            is_waiting_for_backend: self.network_check.waits_for_backend(replica, &lease_core),
             only_voter_obstacle,
             is_locked_out: lease_core.gossip().locked_out_at().is_some(),
         }
@@ -154,7 +155,9 @@ impl StandaloneTracker {
             || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
         self.network_check.set_probing(replica, needs_probe);
         peer.is_some_and(|peer| self.may_enter_standalone(replica, peer))
-            || lost_since.is_some_and(|since| self.network_check.pass(replica, Purpose::TakeOver, since))
+            || lost_since.is_some_and(|since| {
+                self.network_check.pass_for_takeover(replica, &replica.lock_lease_state_machine(), since)
+            })
     }
 
     /// Decides whether the only voter may lead again, and whether it still withholds groups. Returns
@@ -173,7 +176,7 @@ impl StandaloneTracker {
         }
         if replica.conf_state.voters != [replica.raft_id.0] || has_company(replica, &lease_core) {
             self.network_check.forget_claims();
-        } else if !must_probe || !self.network_check.pass(replica, Purpose::Resume, stall) {
+        } else if !must_probe || !self.network_check.pass_for_resumption(replica, stall) {
             return must_probe;
         }
         self.cleared_after_stall = Some(stall);
@@ -219,7 +222,7 @@ impl StandaloneTracker {
         let probing_time = unreachable_time.saturating_sub(pair::network_probe_delay(timing));
         let not_before = Instant(now.0.saturating_sub(probing_time.as_nanos() as u64))
             .max(lease_core.no_vote_period_ends_at());
-        lease_core.may_vote(now) && self.network_check.pass(replica, Purpose::TakeOver, not_before)
+        lease_core.may_vote(now) && self.network_check.pass_for_takeover(replica, &lease_core, not_before)
     }
 
     /// Checks whether an operator may force this node into standalone mode.

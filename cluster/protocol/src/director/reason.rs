@@ -1,7 +1,7 @@
 //! Explains changes of ownership for the event log.
 
 use komainu_proto::domain::NodeId;
-use komainu_state::{Change, GroupState, State};
+use komainu_state::{Change, GroupState, OWNER_UNREACHABLE_REASON, STANDALONE_TAKEOVER_REASON, State};
 
 use super::OwnershipDirector;
 use crate::lease::LeaseStateMachine;
@@ -17,7 +17,8 @@ impl OwnershipDirector {
     ) -> String {
         let Some(owner) = group.owner else {
             let alone = state.solo.as_ref().and_then(|solo| state.member(solo.node));
-            return alone.map_or_else(String::new, |m| format!("{} is in standalone mode", m.node.name));
+            return alone
+                .map_or_else(String::new, |m| format!("{} {STANDALONE_TAKEOVER_REASON}", m.node.name));
         };
         let target = match change {
             Change::Assign { node, .. } => Some(*node),
@@ -42,14 +43,10 @@ impl OwnershipDirector {
         match target {
             _ if self.leaving_nodes.contains(&owner) => format!("{owner_name} is leaving the cluster"),
             _ if stepping_down => format!("{owner_name} was stopped"),
-            _ if !alive => format!("{owner_name} is unreachable"),
+            _ if !alive => format!("{owner_name} {OWNER_UNREACHABLE_REASON}"),
             Some(to) if to == owner => format!("{owner_name} was restarted"),
             _ if health.as_ref().is_some_and(|health| !self.is_healthy_enough_to_serve(health)) => {
-                format!(
-                    "{owner_name} is ineligible: \
-                 {}",
-                    health.map(|health| health.ineligible_reason).unwrap_or_default()
-                )
+                format!("{owner_name} is ineligible: {}", health.unwrap_or_default().describe_ineligibility())
             }
             Some(to) if state.drained.contains(&owner) && !state.drained.contains(&to) => {
                 format!("{owner_name} is drained")

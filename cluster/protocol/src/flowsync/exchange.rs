@@ -8,6 +8,7 @@ use komainu_state::encryption::{MessageKind, SessionId};
 use komainu_state::ownership::GroupOwnership;
 use komainu_state::rules::SafetyRule;
 use komainu_state::time::Instant;
+use komainu_state::timeline::timeline_of_epoch;
 
 use super::flow::{Change, SyncUrgency};
 use super::limits::{ACK_REPORT_INTERVAL, HANDSHAKE_INTERVAL, PEER_TIMEOUT};
@@ -240,6 +241,22 @@ impl FlowSyncStateMachine {
     /// interpreted with these tables.
     pub fn set_installed_tables_log_index(&mut self, index: u64) {
         self.installed_tables_log_index = self.installed_tables_log_index.max(index);
+    }
+
+    /// Forgets the index of the installed tables, because a log with lower indexes has replaced theirs.
+    pub fn forget_installed_tables(&mut self) {
+        self.installed_tables_log_index = 0;
+    }
+
+    /// Forgets the epochs of a group that belong to a higher timeline than its `current` epoch. That timeline
+    /// has yielded, and its epochs would make the flows of all later owners look stale.
+    pub fn forget_epochs_of_abandoned_timelines(&mut self, current: GroupOwnership) {
+        let is_abandoned = |group: &GroupId, epoch: u64| {
+            *group == current.group && timeline_of_epoch(epoch) > timeline_of_epoch(current.ownership_epoch)
+        };
+        self.newest_ownership_epochs.retain(|group, (epoch, _)| !is_abandoned(group, *epoch));
+        self.highest_ownership_epochs.retain(|group, epoch| !is_abandoned(group, *epoch));
+        self.groups_with_synced_flows.retain(|group, epoch| !is_abandoned(group, *epoch));
     }
 
     /// Queues a flow change of an owned group for all peers.

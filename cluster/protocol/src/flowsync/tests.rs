@@ -399,6 +399,23 @@ fn previous_owner_cannot_remove_flows_created_by_new_owner() {
     assert_eq!(all_flows(&w.nodes[1].flow_table), both);
 }
 
+#[test]
+fn standby_accepts_the_flows_of_a_lower_timeline_after_its_own_has_yielded() {
+    let mut w = FlowSyncSimulation::new(4, 2);
+    w.make_owner(1, komainu_state::timeline::log_branch_base_ownership_epoch(5) + 1);
+    w.add_flow(1, 1, 1);
+    w.run_for_ms(500);
+    w.nodes[1].flow_sync_state_machine.set_owned_groups(Vec::new());
+    w.nodes[1].is_owner = false;
+    let current = GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: 2 };
+    w.nodes.iter_mut().for_each(|n| n.flow_sync_state_machine.forget_epochs_of_abandoned_timelines(current));
+    w.make_owner(0, current.ownership_epoch);
+    w.add_flow(0, 2, 1);
+    w.remove_flow(0, 1);
+    w.run_for_ms(500);
+    assert!(w.tables_match());
+}
+
 /// The previous owner keeps forwarding during its grace period. Replies to the previous owner's
 /// flows pass through the new owner.
 #[test]

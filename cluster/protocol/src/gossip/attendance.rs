@@ -14,6 +14,10 @@ use super::limits::peer_unreachable_timeout;
 use super::peers::Peer;
 use super::voting_report::VotingReport;
 
+/// The wait for a quorum begins again at most this often, so that a member that keeps coming and going cannot
+/// prevent standalone mode.
+const MAX_RESTARTS_OF_WAIT: u32 = 4;
+
 /// When this node last had evidence of a quorum, and what it would do without one.
 #[derive(Debug, Default)]
 pub(crate) struct QuorumEvidence {
@@ -21,12 +25,25 @@ pub(crate) struct QuorumEvidence {
     own_at: Option<Instant>,
     /// The latest time at which another node had a quorum, or may have had one.
     reported_at: Option<Instant>,
+    /// The latest time at which a member came back, which may make a quorum possible.
+    contact_restored_at: Option<Instant>,
+    /// How often a member has come back since this node last had a quorum.
+    restored_contacts: u32,
     pub(crate) may_continue_alone: bool,
 }
 
 impl QuorumEvidence {
     pub(crate) fn record_own(&mut self, now: Instant) {
         self.own_at = Some(now);
+        self.restored_contacts = 0;
+    }
+
+    /// Records that the heartbeats of a member have resumed.
+    pub(crate) fn record_restored_contact(&mut self, now: Instant) {
+        if self.restored_contacts < MAX_RESTARTS_OF_WAIT && !SafetyRule::WaitAfterContact.is_disabled() {
+            self.restored_contacts += 1;
+            self.contact_restored_at = Some(now);
+        }
     }
 
     /// Records a heartbeat from any timeline. An earlier release does not say whether it has a quorum.
@@ -85,6 +102,11 @@ impl Gossip {
     /// Returns the latest time at which this node, or a node that it heard, may have had a quorum.
     pub(crate) fn quorum_seen_at(&self) -> Option<Instant> {
         self.quorum_evidence.own_at.max(self.quorum_evidence.reported_at)
+    }
+
+    /// Returns the latest time at which a member came back after a silence.
+    pub(crate) fn contact_restored_at(&self) -> Option<Instant> {
+        self.quorum_evidence.contact_restored_at
     }
 
     /// Returns a member that reaches a ready balancer which this node does not reach.

@@ -14,6 +14,7 @@ use komainu_state::time::Instant;
 use komainu_state::timing::Timing;
 use prost::Message as _;
 
+use super::standing::StandingReport;
 use super::voting_report::VotingReport;
 use crate::raft::RaftId;
 
@@ -101,6 +102,9 @@ pub struct Heartbeat {
     /// standalone mode. The echo proves that the receiver's heartbeats reach the sender. A node
     /// discards its log only after it has this proof.
     pub diverged_log_heartbeat_ack: Option<HeartbeatAck>,
+    /// The claim of the sender's side to lead. It accompanies `diverged_log_heartbeat_ack`, unless the sender
+    /// runs 0.9.0 or an earlier release.
+    pub standing: Option<StandingReport>,
     /// The newest command and state format that the sender can decode.
     pub max_format_version: u8,
     /// Sequence number of the newest write on the sender's disk, or 0 if it is not reported.
@@ -320,6 +324,7 @@ impl Heartbeat {
                 sent_ns: e.sent_at.0,
                 term: e.term,
             }),
+            standing: self.standing.map(StandingReport::to_wire),
             format: self.max_format_version.into(),
             stored: self.store_write_count,
             known: self.receiver_process_and_store_ids.map(|k| wire::Known {
@@ -423,6 +428,7 @@ impl Heartbeat {
                 sent_at: Instant(e.sent_ns),
                 term: e.term,
             }),
+            standing: w.standing.map(StandingReport::from_wire),
             max_format_version: u8::try_from(w.format)
                 .unwrap_or(u8::MAX)
                 .max(formats::FIRST_REPLICATION_FORMAT),
@@ -583,6 +589,7 @@ mod tests {
             state_copy_index: None,
             is_starting_timeline: true,
             is_store_outdated: false,
+            standing: None,
             health_check_results: (0..observations)
                 .map(|i| HealthObservation {
                     backend: BackendId(i as u32),

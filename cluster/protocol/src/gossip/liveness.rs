@@ -27,6 +27,8 @@ use super::peers::PeerTable;
 /// A component counts as stalled after this long without progress. The timeout is far above the
 /// latency of a busy disk, because a leader that steps down causes an election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a stall of the whole machine, the components have this long to show progress.
+const RESUMPTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A node steps down this long after its store has failed. A leader waits twice as long. The extra
 /// time lets the leader learn whether the other nodes' stores have failed too.
 const STORE_FAILURE_STEP_DOWN_DELAY: Duration = Duration::from_secs(1);
@@ -39,6 +41,8 @@ const DISK_RECOVERY_TIMEOUT: Duration = Duration::from_secs(7);
 pub(crate) struct Liveness {
     /// The time at which the Raft thread last reported progress.
     raft_progress_at: Instant,
+    /// The time at which the whole machine last resumed after a stall or a pause.
+    resumed_at: Option<Instant>,
     /// The time at which a write to the Raft store first failed.
     store_failed_at: Option<Instant>,
     /// Since when the disk has rejected writes or has not completed them.
@@ -58,6 +62,7 @@ impl Liveness {
     pub(crate) fn new(now: Instant) -> Self {
         Liveness {
             raft_progress_at: now,
+            resumed_at: None,
             store_failed_at: None,
             cannot_write_since: None,
             leader_applied_index: 0,
@@ -74,6 +79,16 @@ impl Liveness {
     /// Records that the Raft thread is running.
     pub(crate) fn record_raft_progress(&mut self, now: Instant) {
         self.raft_progress_at = self.raft_progress_at.max(now);
+    }
+
+    /// Records that the whole machine has stalled until `now`. That is no fault of its components, so they
+    /// get a moment to show progress.
+    pub(crate) fn record_resumption(&mut self, now: Instant) {
+        self.resumed_at = Some(now);
+    }
+
+    pub(crate) fn resumed_at(&self) -> Option<Instant> {
+        self.resumed_at
     }
 
     /// Records that the store no longer accepts writes.
@@ -153,7 +168,11 @@ impl Liveness {
         others_form_quorum: bool,
         now: Instant,
     ) -> Option<&'static str> {
-        let since = |at: Instant| now.duration_since(at) >= STALL_TIMEOUT;
+        let has_just_resumed =
+            self.resumed_at.is_some_and(|at| now.duration_since(at) < RESUMPTION_GRACE_PERIOD);
+        let was_forwarding = self.health.is_forwarding;
+        let since =
+            |at: Instant| now.duration_since(at) >= STALL_TIMEOUT && !(has_just_resumed && was_forwarding);
         if since(self.raft_progress_at) {
             // If the other voters are not a quorum, they cannot reassign this node's groups.
             return others_form_quorum.then_some("the thread that writes to disk is stalled");

@@ -13,6 +13,7 @@
 //! | [`identity_conflicts`] | detection of cloned nodes and of nodes restored to an earlier state |
 //! | [`rejected_peers`] | nodes whose heartbeats are rejected, and the reasons |
 //! | [`timeline`] | heartbeats from nodes that diverged in standalone mode |
+//! | [`standing`] | which side leads when two timelines meet |
 //! | [`rivals`] | a node that serves another timeline and cannot hear this node |
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the table names the submodules")]
@@ -32,6 +33,7 @@ pub(crate) mod peers;
 pub(crate) mod rejected_peers;
 mod reported_changes;
 pub(crate) mod rivals;
+pub(crate) mod standing;
 pub(crate) mod timeline;
 mod tracker;
 pub(crate) mod voting_report;
@@ -47,5 +49,6 @@ pub(crate) use local_node::StoreStatus;
 pub use peers::PeerView;
 pub use rejected_peers::DecryptFailure;
 pub(crate) use rejected_peers::ForeignActivity;
+pub use standing::{Standing, StandingReport};
 pub use tracker::Gossip;
 pub use voting_report::VotingReport;

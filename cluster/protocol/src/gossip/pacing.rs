@@ -193,6 +193,7 @@ fn has_same_status(a: &Heartbeat, b: &Heartbeat) -> bool {
         lease_release_requests: _,
         health_check_results: _,
         diverged_log_heartbeat_ack: _,
+        standing: _,
         receiver_process_and_store_ids: _,
         is_settled: _,
         contact_stamp_received_at: _,

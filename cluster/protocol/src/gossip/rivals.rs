@@ -1,6 +1,6 @@
 //! Detects a node that serves another timeline and cannot be told to stop.
 //!
-//! Two timelines normally meet through an exchange of heartbeats, and the lower one yields
+//! Two timelines normally meet through an exchange of heartbeats, and one of them yields
 //! ([`super::timeline`]). In a one-way partition, only one node hears the other. The node that hears
 //! must then stop serving, whichever timeline is higher, because only it knows of the conflict. It
 //! keeps its store, and resumes when the other node is no longer heard.

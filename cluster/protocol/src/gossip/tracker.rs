@@ -177,10 +177,15 @@ impl Gossip {
 
     /// Returns when the newest heartbeat of `node` arrived, even if that node's Raft log has
     /// diverged in standalone mode.
-    pub(crate) fn last_heartbeat_at(&self, node: NodeId) -> Option<Instant> {
+    pub fn last_heartbeat_at(&self, node: NodeId) -> Option<Instant> {
         self.log_divergence_tracker
             .last_heard_at(node)
             .max(self.peers.last_heartbeat(node).map(|h| h.received_at))
+    }
+
+    /// Returns when this machine last resumed after a stall or a pause.
+    pub(crate) fn resumed_at(&self) -> Option<Instant> {
+        self.liveness.resumed_at()
     }
 
     /// Returns whether the newest process of `node` is known to have exited, even if that node's

@@ -75,19 +75,12 @@ impl FollowerState {
     }
 
     /// Resets the state after the store was emptied. The node must wait again before it votes, as
-    /// it does after startup.
+    /// it does after startup. It forgets all terms, because its next timeline may have lower ones.
     pub(super) fn reset_after_store_discarded(&mut self, now: Instant) {
-        let FollowerState {
-            leader_process: process,
-            leader_death: leader_died,
-            last_election_term,
-            last_election_seen_at,
-            ..
-        } = *self;
+        let FollowerState { leader_process, leader_death, last_election_seen_at, .. } = *self;
         *self = FollowerState {
-            leader_process: process,
-            leader_death: leader_died,
-            last_election_term,
+            leader_process,
+            leader_death,
             last_election_seen_at,
             ..FollowerState::new(0, now)
         };

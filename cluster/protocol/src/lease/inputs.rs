@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use komainu_proto::domain::{BackendId, GroupId, NodeId};
 use komainu_state::api::HealthState;
@@ -20,6 +21,8 @@ pub(crate) struct StoreAtStartup {
     /// The highest term in the store.
     pub(crate) term: u64,
     pub(crate) last_log_index: u64,
+    /// See [`crate::raft::RestoredStore::abandoned_term`].
+    pub(crate) abandoned_term: u64,
     pub(crate) write_count: u64,
     /// See [`crate::gossip::Heartbeat::state_copy_index`].
     pub(crate) state_copy_index: Option<u64>,
@@ -32,6 +35,8 @@ pub(crate) struct AppliedState<'a> {
     /// Identifies the history up to `index`.
     pub(crate) history: Option<HistoryDigest>,
     pub(crate) assignments: BTreeMap<GroupId, GroupOwnerAssignment>,
+    /// The groups that wait for a silent owner, each with its delay.
+    pub(crate) failover_delays: BTreeMap<GroupId, Duration>,
     pub(crate) all_active_groups: Vec<GroupId>,
     pub(crate) drained: &'a [NodeId],
     /// The health states that have changed. `None` means that the backend was removed.

@@ -37,7 +37,7 @@ use crate::gossip::pacing::{FIRST_FORMAT_WITH_PACING, Pace, Pacing};
 use crate::gossip::peers::{Peer, PeerView};
 use crate::gossip::rejected_peers::{DecryptFailure, ForeignActivity, LocalClusterStatus};
 use crate::gossip::timeline::{DivergedLogAction, LogDivergenceTracker};
-use crate::gossip::{Gossip, LocalStatus, StoreStatus, VotingReport};
+use crate::gossip::{Gossip, LocalStatus, Standing, StandingReport, StoreStatus, VotingReport};
 use crate::raft::RaftId;
 
 /// The reason why a heartbeat was ignored.
@@ -116,7 +116,7 @@ impl LeaseStateMachine {
             all_active_groups: ActiveActiveGroups::default(),
             listens_until: Instant::default(),
             last_stall_ended_at: Instant::default(),
-            highest_known_term: store.term,
+            highest_known_term: store.term.max(store.timeline).max(store.abandoned_term),
             retired_tables_log_index: None,
             pause_detector: PauseDetector::default(),
             own_death_notice: DeathNoticePublisher::default(),
@@ -363,6 +363,7 @@ impl LeaseStateMachine {
     /// Follows the replicated state that the Raft thread has applied.
     pub(crate) fn apply_state(&mut self, state: AppliedState<'_>) {
         self.gossip.local_node.history = state.history;
+        self.tenures.failover_delays = state.failover_delays;
         self.set_assignments(state.assignments, state.index);
         if let Some(members) = &state.membership {
             self.gossip.peers.member_formats = members.formats.clone();
@@ -474,6 +475,16 @@ impl LeaseStateMachine {
         self.gossip.peers.schedule_heartbeats();
     }
 
+    /// Records a timeline that this node is about to store. It never starts that timeline again.
+    pub(crate) fn reserve_timeline(&mut self, timeline: u64) {
+        self.highest_known_term = self.highest_known_term.max(timeline);
+    }
+
+    /// Records whether this node enters standalone mode although no backend responds.
+    pub(crate) fn set_began_timeline_without_backends(&mut self, is_without_backends: bool) {
+        self.gossip.local_node.began_timeline_without_backends = is_without_backends;
+    }
+
     /// Switches to a new log history (timeline) under a new Raft id, once its first write is on
     /// disk. Returns `false` if this node has yielded to another node in the meantime.
     pub(crate) fn activate_standalone_log_history(
@@ -507,6 +518,7 @@ impl LeaseStateMachine {
         self.gossip.local_node.store.last_log_index = None;
         self.gossip.local_node.history = None;
         self.gossip.local_node.is_starting_timeline = false;
+        self.gossip.local_node.began_timeline_without_backends = false;
         self.highest_known_term = self.leader_status().highest_known_term();
         let installed = self.local_group_leases.forget_installed_tables();
         self.retired_tables_log_index.get_or_insert(installed);
@@ -734,6 +746,13 @@ impl LeaseStateMachine {
         self.gossip.peers.get(id).and_then(|p| self.peer_view(p))
     }
 
+    /// Returns for how long this node has listened for a heartbeat of `node` on its own timeline in vain.
+    pub(crate) fn silence_of(&self, node: NodeId) -> Duration {
+        let heard_at = self.gossip.peers.last_heartbeat(node).map(|received| received.confirmed_at);
+        let listens_since = self.follower_state.started_at.max(self.gossip.resumed_at().unwrap_or_default());
+        self.now.duration_since(listens_since.max(heard_at.unwrap_or_default()))
+    }
+
     /// Returns warnings about problems that an operator must resolve.
     pub fn warnings(&self) -> Vec<Warning> {
         let standing = match self.leader_status().leader() {
@@ -761,6 +780,12 @@ impl LeaseStateMachine {
             self.now,
         ));
         notices
+    }
+
+    fn standing(&self) -> Standing {
+        let leader = self.leader_status().leader().map(|(id, _)| id);
+        let holds_lease = self.local_group_leases.held_leases(self.now).next().is_some();
+        self.gossip.standing(leader, self.tenures.oldest_began_at().filter(|_| holds_lease))
     }
 
     fn voting_report(&self) -> VotingReport {
@@ -813,6 +838,7 @@ impl LeaseStateMachine {
         let process = (self.gossip.local_node.instance_id, self.follower_state.started_at);
         let strictest = self.gossip.peer_timings.with_smallest_safety_margin();
         if self.pause_detector.observe_heartbeat(&beat, process, self.now, &strictest) {
+            self.gossip.liveness.record_resumption(self.now);
             self.end_all_leases();
         }
         self.highest_known_term = self.highest_known_term.max(beat.term).max(beat.raft_log_history_id);
@@ -870,8 +896,12 @@ impl LeaseStateMachine {
             (beat.leader_contact_deadline, beat.lease_grants.clone(), beat.lease_release_requests.clone());
         let (applied, held, is_settled) = (beat.applied_index, beat.held_leases.clone(), beat.is_settled);
         let has_quorum = reports_quorum(&beat);
+        let was_absent = peer.is_permanent && !peer.is_alive(self.now, self.timing.min_election_timeout);
         if !peer.accept_heartbeat(beat, self.now, peer_unreachable_timeout(&self.timing)) {
             return Err(HeartbeatIgnoreReason::Outdated);
+        }
+        if was_absent {
+            self.gossip.quorum_evidence.record_restored_contact(self.now);
         }
         peer.format_on_other_timeline = None;
         peer.address.observe_heartbeat(source, claimed_address);
@@ -1069,13 +1099,16 @@ impl LeaseStateMachine {
     /// Processes a heartbeat from a node in this cluster that has a different log history
     /// (timeline). The two histories diverged in standalone mode.
     fn handle_diverged_peer_heartbeat(&mut self, node: NodeId, beat: &Heartbeat) {
-        let echoes_this_process = beat.diverged_log_heartbeat_ack.is_some_and(|m| {
-            m.instance_id == self.gossip.local_node.instance_id
-                && (self.follower_state.started_at..=self.now).contains(&m.sent_at)
+        let echo = beat.diverged_log_heartbeat_ack.filter(|ack| {
+            ack.instance_id == self.gossip.local_node.instance_id
+                && (self.follower_state.started_at..=self.now).contains(&ack.sent_at)
         });
+        let standing = self.standing();
         let Some(meeting) = self.gossip.log_divergence_tracker.handle_diverged_peer_heartbeat(
             beat,
-            echoes_this_process,
+            echo.map(|ack| ack.sent_at),
+            standing,
+            &self.timing,
             self.now,
         ) else {
             return;
@@ -1085,6 +1118,7 @@ impl LeaseStateMachine {
                 self.drop_leases_and_assignments();
                 self.outbox.wake_raft_thread();
             }
+            DivergedLogAction::Insist => self.gossip.peers.schedule_heartbeats(),
             DivergedLogAction::HigherTimelineSeen => self.outbox.wake_raft_thread(),
             DivergedLogAction::ReannounceVips => {
                 self.local_group_leases.reannounce_vips(self.now, &mut self.outbox.queue)
@@ -1117,11 +1151,17 @@ impl LeaseStateMachine {
             granted.grants.iter().all(|grant| !granted.release_requests.contains(grant)),
             "a revoked group is not granted again"
         );
+        let diverged_ack = self.gossip.log_divergence_tracker.heartbeat_ack_for(to);
+        let standing = diverged_ack.map(|_| StandingReport {
+            standing: self.standing(),
+            insists: self.gossip.log_divergence_tracker.insists_against(to),
+        });
         let mut beat = Heartbeat {
             leader_contact_deadline: granted.contact_deadline,
             lease_grants: granted.grants,
             lease_release_requests: granted.release_requests,
-            diverged_log_heartbeat_ack: self.gossip.log_divergence_tracker.heartbeat_ack_for(to),
+            diverged_log_heartbeat_ack: diverged_ack,
+            standing,
             receiver_process_and_store_ids: self.known_process_and_store_ids(to),
             ..self.heartbeat_with_common_fields()
         };
@@ -1231,6 +1271,7 @@ impl LeaseStateMachine {
             groups_with_synced_flows: self.held().groups_with_synced_flows().filter(|_| !leads).collect(),
             raft_log_history_id: self.gossip.log_divergence_tracker.own_log_history_id,
             diverged_log_heartbeat_ack: None,
+            standing: None,
             max_format_version: self.gossip.peer_timings.own_format,
             store_write_count: self.gossip.identity_conflicts.store_write_count(),
             receiver_process_and_store_ids: None,
@@ -1342,6 +1383,7 @@ impl LeaseStateMachine {
         self.now = before.max(now);
         self.gossip.now = self.now;
         if now.duration_since(before) >= self.timing.min_election_timeout {
+            self.gossip.liveness.record_resumption(self.now);
             self.handle_stall(before);
         }
     }
@@ -1513,7 +1555,7 @@ impl LeaseStateMachine {
     /// a Raft store that is no longer valid.
     fn drop_leases_and_assignments(&mut self) {
         self.stop_leading();
-        self.tenures.end_all();
+        self.tenures.begin_rejoining();
         self.local_group_leases.set_assignments(BTreeMap::new());
         self.local_group_leases.forget_granted_and_released_leases();
         self.all_active_groups.stop_forwarding();

@@ -10,9 +10,12 @@
 //!       ▲                                                                   │
 //!       └───────────────────────────────────────────────────────────────────┘
 //!         moved:    the group has another owner or none, or may have had one in a skipped epoch
-//!         expired:  there has been no lease for longer than an election takes
+//!         expired:  there has been no lease for longer than an election and the failover delay take
 //!         removed:  the group no longer exists
 //! ```
+//!
+//! The tenure of a group with a failover delay also continues while this node rejoins another timeline, because
+//! that timeline's leader may have kept the group for it.
 //!
 //! A tenure permits nothing and is no part of the [safety argument](super): the data path and the
 //! fence check the lease for every packet.
@@ -22,9 +25,9 @@ use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, NodeId};
 use komainu_state::time::Instant;
-use komainu_state::timeline::timeline_of_epoch;
+use komainu_state::timeline::{is_base_epoch, timeline_of_epoch};
 
-use super::held_groups::LocalGroupLeases;
+use super::held_groups::{GroupOwnerAssignment, LocalGroupLeases};
 
 /// The reason why a tenure ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +61,52 @@ pub struct GroupTenure {
     pub ownership_epoch: u64,
     /// The time at which the newest lease expires or has ended.
     pub lease_ends_at: Instant,
+    began_at: Instant,
+    failover_delay: Duration,
+    /// The last epoch of the latest tenure on the previous timeline.
+    epoch_on_previous_timeline: Option<u64>,
+    /// Whether this node has given up its store, and has not received the new assignments yet.
+    is_rejoining: bool,
+}
+
+impl GroupTenure {
+    /// Returns why the current tenure ends, if it does. `assignments` are empty while this node has no store.
+    fn end_reason(
+        &self,
+        (me, group): (NodeId, GroupId),
+        assignments: &BTreeMap<GroupId, GroupOwnerAssignment>,
+        max_lease_gap: Duration,
+        now: Instant,
+    ) -> Option<TenureEnd> {
+        let expires_at = self.lease_ends_at.saturating_add(max_lease_gap + self.failover_delay);
+        match assignments.get(&group) {
+            None if !(self.is_rejoining && assignments.is_empty()) => Some(TenureEnd::Removed),
+            Some(a) if a.owner != Some(me) || self.may_have_left_before(a.ownership_epoch) => {
+                Some(TenureEnd::Moved)
+            }
+            _ => (now >= expires_at).then_some(TenureEnd::Expired),
+        }
+    }
+
+    /// Returns whether another node may have owned the group between this tenure's epoch and `epoch`.
+    fn may_have_left_before(&self, epoch: u64) -> bool {
+        if self.is_rejoining {
+            let was_own = epoch == self.ownership_epoch || Some(epoch) == self.epoch_on_previous_timeline;
+            return !was_own && !is_base_epoch(epoch);
+        }
+        // Otherwise the epoch jumps to a new timeline only when this node itself enters standalone mode.
+        epoch > self.ownership_epoch + 1
+            && timeline_of_epoch(epoch) == timeline_of_epoch(self.ownership_epoch)
+    }
+
+    /// Continues the tenure under `epoch`.
+    fn continue_in_epoch(&mut self, epoch: u64) {
+        if timeline_of_epoch(epoch) != timeline_of_epoch(self.ownership_epoch) {
+            self.epoch_on_previous_timeline = Some(self.ownership_epoch);
+        }
+        self.ownership_epoch = epoch;
+        self.is_rejoining = false;
+    }
 }
 
 /// The tenures of all groups that this process has held.
@@ -65,6 +114,8 @@ pub struct GroupTenure {
 pub(super) struct Tenures {
     groups: BTreeMap<GroupId, GroupTenure>,
     last_number: u64,
+    /// The groups that wait for a silent owner, each with its delay.
+    pub(super) failover_delays: BTreeMap<GroupId, Duration>,
     /// The changes that the heartbeat thread has not passed to the data path yet.
     pub(super) changes: VecDeque<(GroupId, TenureChange)>,
 }
@@ -74,8 +125,13 @@ impl Tenures {
         &self.groups
     }
 
+    /// Returns when the oldest of the current tenures began.
+    pub(super) fn oldest_began_at(&self) -> Option<Instant> {
+        self.groups.values().filter(|tenure| tenure.current.is_some()).map(|tenure| tenure.began_at).min()
+    }
+
     /// Begins and ends tenures to match the assignments and leases of the node `me`. A tenure
-    /// outlasts its lease by `max_lease_gap`.
+    /// outlasts its lease by `max_lease_gap` and the group's failover delay.
     pub(super) fn update(
         &mut self,
         me: NodeId,
@@ -85,52 +141,52 @@ impl Tenures {
     ) {
         let assignments = leases.assignments();
         for (&group, tenure) in self.groups.iter_mut().filter(|(_, tenure)| tenure.current.is_some()) {
-            let end = match assignments.get(&group) {
-                None => TenureEnd::Removed,
-                Some(a)
-                    if a.owner != Some(me) || skips_an_epoch(tenure.ownership_epoch, a.ownership_epoch) =>
-                {
-                    TenureEnd::Moved
-                }
-                Some(_) if now >= tenure.lease_ends_at.saturating_add(max_lease_gap) => TenureEnd::Expired,
-                Some(a) => {
-                    tenure.ownership_epoch = a.ownership_epoch;
-                    // The lease may have been ended early. A valid one is entered again below.
-                    tenure.lease_ends_at = tenure.lease_ends_at.min(now);
-                    continue;
-                }
-            };
-            (tenure.current, tenure.last_end) = (None, Some(end));
-            self.changes.push_back((group, TenureChange::Ended(end)));
+            if let Some(end) = tenure.end_reason((me, group), assignments, max_lease_gap, now) {
+                tenure.current = None;
+                tenure.last_end = Some(end);
+                self.changes.push_back((group, TenureChange::Ended(end)));
+                continue;
+            }
+            if let Some(assignment) = assignments.get(&group) {
+                tenure.continue_in_epoch(assignment.ownership_epoch);
+            }
+            // The lease may have been ended early. A valid one is entered again below.
+            tenure.lease_ends_at = tenure.lease_ends_at.min(now);
         }
         // A node has no assignments while it replaces its store. It must still be able to say why
         // it has lost its groups.
         self.groups.retain(|group, _| assignments.is_empty() || assignments.contains_key(group));
         for (group, lease) in leases.data_path_leases().filter(|(_, lease)| lease.answer_arp_until > now) {
             let tenure = self.groups.entry(group).or_default();
-            (tenure.ownership_epoch, tenure.lease_ends_at) = (lease.ownership_epoch, lease.answer_arp_until);
             if tenure.current.is_none() {
                 self.last_number += 1;
-                tenure.current = Some(self.last_number);
+                *tenure = GroupTenure {
+                    current: Some(self.last_number),
+                    last_end: tenure.last_end,
+                    began_at: now,
+                    ..GroupTenure::default()
+                };
                 self.changes.push_back((group, TenureChange::Began(self.last_number)));
+            }
+            tenure.ownership_epoch = lease.ownership_epoch;
+            tenure.lease_ends_at = lease.answer_arp_until;
+            tenure.failover_delay = self.failover_delays.get(&group).copied().unwrap_or_default();
+        }
+    }
+
+    /// Ends the tenures of the groups without a failover delay, because this node yields to another node's
+    /// log history.
+    pub(super) fn begin_rejoining(&mut self) {
+        for (&group, tenure) in self.groups.iter_mut().filter(|(_, tenure)| tenure.current.is_some()) {
+            if tenure.failover_delay.is_zero() {
+                tenure.current = None;
+                tenure.last_end = Some(TenureEnd::Moved);
+                self.changes.push_back((group, TenureChange::Ended(TenureEnd::Moved)));
+            } else {
+                tenure.is_rejoining = true;
             }
         }
     }
-
-    /// Ends all tenures, because this node yields to another node's log history.
-    pub(super) fn end_all(&mut self) {
-        for (&group, tenure) in self.groups.iter_mut().filter(|(_, tenure)| tenure.current.is_some()) {
-            (tenure.current, tenure.last_end) = (None, Some(TenureEnd::Moved));
-            self.changes.push_back((group, TenureChange::Ended(TenureEnd::Moved)));
-        }
-    }
-}
-
-/// Returns whether another node may have owned the group between two epochs of this node. The epoch
-/// jumps to a new timeline only when this node itself enters standalone mode, because a node drops
-/// its assignments before it joins the timeline of another node.
-fn skips_an_epoch(before: u64, after: u64) -> bool {
-    after > before + 1 && timeline_of_epoch(after) == timeline_of_epoch(before)
 }
 
 #[cfg(test)]
@@ -138,7 +194,6 @@ mod tests {
     use komainu_state::ownership::GroupOwnership;
     use komainu_state::timeline::log_branch_base_ownership_epoch;
 
-    use super::super::GroupOwnerAssignment;
     use super::TenureChange::{Began, Ended};
     use super::TenureEnd::{Expired, Moved, Removed};
     use super::*;

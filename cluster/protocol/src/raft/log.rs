@@ -306,6 +306,7 @@ mod tests {
             snapshot: test_snapshot(3, 1),
             entries: (1..=5).map(|i| test_entry(i, 1)).collect(),
             store_write_count: 0,
+            abandoned_term: 0,
         };
         let log = Log::from_restored_store(&restored);
         assert_eq!((log.first_index().unwrap(), log.last_entry_index()), (4, 5));

@@ -36,6 +36,8 @@ pub struct StoreWrite {
     /// Marks the store with this Raft ID as retired. Its contents stay until they are replaced, but
     /// the node never votes under that ID again.
     pub retired_raft_id: Option<RaftId>,
+    /// Replaces [`RestoredStore::abandoned_term`]. `erase_store` keeps that value.
+    pub abandoned_term: Option<u64>,
     /// Replaces the list of unmerged states. New ones are on disk before the rest of this write, and
     /// old ones are deleted after it.
     pub unmerged_states: Option<Vec<StateCopy>>,
@@ -60,6 +62,9 @@ pub struct RestoredStore {
     pub store_write_count: u64,
     /// Whether the node has stopped using this store, and waits for its replacement.
     pub is_retired: bool,
+    /// The highest term that the node knew when it last retired a store, or 0. The node may have joined a lower
+    /// timeline since, and must not start one of its former timelines again.
+    pub abandoned_term: u64,
 }
 
 /// A whole state that is kept outside the Raft log.

@@ -25,6 +25,7 @@ pub(super) struct StoreContents {
     entries: Vec<raft::eraftpb::Entry>,
     write_count: u64,
     retired_raft_id: Option<crate::raft::RaftId>,
+    abandoned_term: u64,
 }
 
 impl MemoryStore {
@@ -98,13 +99,15 @@ impl Store for MemoryStore {
 impl StoreContents {
     fn apply(&mut self, write: &StoreWrite) {
         if write.erase_store {
-            *self = StoreContents { write_count: self.write_count, ..StoreContents::default() };
+            let StoreContents { write_count, abandoned_term, .. } = *self;
+            *self = StoreContents { write_count, abandoned_term, ..StoreContents::default() };
         }
         self.write_count += 1;
         if let Some(raft_id) = write.raft_id {
             self.raft_id = Some(raft_id);
         }
         self.retired_raft_id = write.retired_raft_id.or(self.retired_raft_id);
+        self.abandoned_term = write.abandoned_term.unwrap_or(self.abandoned_term);
         if let Some(hard_state) = &write.hard_state {
             self.hard_state = hard_state.clone();
         }
@@ -129,6 +132,7 @@ impl StoreContents {
             entries: self.entries.clone(),
             store_write_count: self.write_count,
             is_retired: self.retired_raft_id == self.raft_id,
+            abandoned_term: self.abandoned_term,
         })
     }
 }

@@ -3,10 +3,11 @@
 //! [`cells`] applies every ordered pair of faults. Clients must be served unless the nodes predicted the
 //! outage after the first fault. The random runs in [`stories`] add faults that end at any moment, and
 //! sequences of more than two steps. [`reboots`] and [`shutdowns`] check the promises of the manual's
-//! section *After a second fault*.
+//! section *After a second fault*, and [`meetings`] those about stalls and about who leads after a partition.
 
 mod cells;
 mod fault;
+mod meetings;
 mod reboots;
 mod rule_scenarios;
 mod shutdowns;

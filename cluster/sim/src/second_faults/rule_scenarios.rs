@@ -4,6 +4,7 @@ use komainu_state::rules::SafetyRule;
 
 use super::cells::Cell;
 use super::fault::Fault::{self, *};
+use super::meetings;
 use super::site::{self, SHORT_ABSENCE, Site, WITNESS};
 use crate::rare_faults::Scenario;
 
@@ -16,6 +17,9 @@ pub(crate) fn scenario_for(rule: SafetyRule) -> Option<Scenario> {
         SafetyRule::QuorumLoss => |seed| run_cell(seed, Site::AvailabilityPair, Deaf(2), FailedDisk(2)),
         SafetyRule::DiskTest => |seed| run_cell(seed, Site::Witness, FailedDisk(WITNESS), Crash(1)),
         SafetyRule::BypassDisk => |seed| run_cell(seed, Site::AvailabilityPair, FailedDisk(2), Crash(1)),
+        SafetyRule::WaitAfterContact => meetings::end_blackouts_at_every_moment,
+        SafetyRule::WaitForBackend => meetings::isolate_the_standby_from_the_backends_too,
+        SafetyRule::ServingSideLeads => meetings::let_a_serving_standby_return,
         _ => return None,
     })
 }

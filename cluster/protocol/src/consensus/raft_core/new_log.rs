@@ -51,8 +51,12 @@ impl RaftStateMachine {
         if cause != StandaloneCause::PeerLost {
             self.standalone_tracker.network_check.forget_claims();
         }
+        let is_cut_off =
+            cause == StandaloneCause::PeerLost && self.standalone_tracker.network_check.has_lost_backends();
+        self.replica.lock_lease_state_machine().set_began_timeline_without_backends(is_cut_off);
         self.standalone_tracker.network_check.set_probing(&mut self.replica, false);
         let (timeline, me) = standalone::start_standalone_log_history(&mut self.replica, cause);
+        self.replica.lock_lease_state_machine().reserve_timeline(timeline);
         let (snapshot, log) = self.replica.first_snapshot(timeline - 1);
         self.restart_with_log(me, log, self.replica.applied_state.index);
         let number = self.replica.persist_first_snapshot(snapshot);
@@ -91,10 +95,12 @@ impl RaftStateMachine {
         self.standalone_tracker.network_check.forget_claims();
         self.standalone_tracker.network_check.set_probing(&mut self.replica, false);
         self.continue_without_store();
+        let abandoned_term = self.replica.lock_lease_state_machine().leader_status().highest_known_term();
         let seq = self.replica.pending_writes.register_write(0, true);
         self.replica.outputs.push_back(Output::Persist(StoreWrite {
             seq,
             retired_raft_id: Some(retired),
+            abandoned_term: Some(abandoned_term),
             erase_store: SafetyRule::KeepUntilReplaced.is_disabled(),
             must_fsync: true,
             ..StoreWrite::default()

@@ -68,6 +68,7 @@ pub(super) fn test_node(n: u64) -> LeaseStateMachine {
             timeline: 0,
             term: 3,
             last_log_index: 0,
+            abandoned_term: 0,
             write_count: 0,
             state_copy_index: None,
         },
