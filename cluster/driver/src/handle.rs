@@ -120,6 +120,7 @@ pub(crate) trait ClusterOperations: Send + Sync {
     /// Returns an up-to-date view of the cluster.
     fn current_cluster_view(&self) -> ClusterView;
     fn tenures(&self) -> BTreeMap<GroupId, GroupTenure>;
+    fn take_recent_stall(&self) -> Option<crate::RecentStall>;
     /// Returns the wall clock time in milliseconds since the Unix epoch.
     fn unix_time_ms(&self) -> u64;
     /// Hands over this node's groups and leadership. The node remains a member, but does not become
@@ -290,6 +291,11 @@ impl ClusterHandle {
     /// Returns this node's tenures of the groups that it has or has had.
     pub fn tenures(&self) -> BTreeMap<GroupId, GroupTenure> {
         self.operations.tenures()
+    }
+
+    /// Returns this node's longest stall since the previous call, if it is worth an event.
+    pub fn take_recent_stall(&self) -> Option<crate::RecentStall> {
+        self.operations.take_recent_stall()
     }
 
     /// Reports this node's health check results. The caller may pass all results or only the
@@ -470,6 +476,10 @@ mod tests {
     struct MockClusterOperations(ScriptedResponses);
 
     impl ClusterOperations for MockClusterOperations {
+        fn take_recent_stall(&self) -> Option<crate::RecentStall> {
+            None
+        }
+
         fn tenures(&self) -> BTreeMap<GroupId, GroupTenure> {
             BTreeMap::new()
         }

@@ -51,6 +51,6 @@ pub use critical_threads::enable_realtime_scheduling;
 pub use downgrade::DowngradeObstacle;
 pub use handle::{ClusterHandle, ProposeError, QueryError};
 pub use settings::{BackupHeartbeatPath, ClusterNodeSettings, PairSettings, PeerQueryHandler, StartError};
-pub use stalls::StallStats;
+pub use stalls::{RecentStall, StallStats};
 pub use start::start;
 pub use view::{ClusterView, LeaseView, MemberView, QuorumKind};

@@ -42,6 +42,8 @@ const CHECK_RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum sleep of the Raft thread, so that the cluster status shows unreachable nodes promptly. It
 /// does not apply to a quiet cluster, in which the heartbeat thread reports the first late heartbeat.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
+/// A peer gets a new stream after a silence of this length, or of a lease if that is longer.
+const MIN_SILENCE_FOR_RECONNECT: Duration = Duration::from_millis(600);
 /// How long a graceful shutdown waits for other nodes to take over, apart from changes of voters.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much longer a shutdown may wait while a cloud provider's API moves the VIPs to the new
@@ -107,6 +109,7 @@ impl RaftThread {
         // and Raft heartbeats do not count as new work.
         let mut was_active = true;
         loop {
+            self.reconnect_returned_peers();
             was_active |= self.process_outputs();
             let (has_output, has_suspended_grants, is_quiet) = {
                 let lease_core = self.raft_core.lease_core();
@@ -284,6 +287,19 @@ impl RaftThread {
         let lease_core = self.raft_core.lease_core();
         let mut lease_core = lease_core.lock();
         observations.into_values().for_each(|observation| lease_core.handle_check_result(observation));
+    }
+
+    fn reconnect_returned_peers(&mut self) {
+        let now = clock::read_clocks();
+        let limit = self.lease_duration.max(MIN_SILENCE_FOR_RECONNECT);
+        let lease_core = self.raft_core.lease_core();
+        let returned = self.peer_raft_streams.reconnect_returned_peers(|node| {
+            let heard_at = lease_core.lock().gossip().last_heartbeat_at(node);
+            heard_at.is_some_and(|at| now.monotonic.duration_since(at) >= limit)
+        });
+        for node in returned {
+            self.raft_core.handle_peer_unreachable(node, now);
+        }
     }
 
     /// Executes the queued outputs. Returns whether any of them was not a Raft heartbeat.

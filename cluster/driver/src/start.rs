@@ -463,6 +463,11 @@ impl ClusterOperations for RunningCluster {
         self.lease_core.lock().held().tenures().clone()
     }
 
+    fn take_recent_stall(&self) -> Option<crate::RecentStall> {
+        let lease_duration = self.lease_core.lock().gossip().timing().lease_duration;
+        self.view_builder.stall_counters.take_unreported(lease_duration)
+    }
+
     fn unix_time_ms(&self) -> u64 {
         komainu_state::time::unix_time_ms()
     }

@@ -5,7 +5,7 @@
 //! are lost, the Raft thread receives [`Event::PeerUnreachable`], and Raft determines where to
 //! resume.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -45,11 +45,18 @@ pub(super) struct RaftStreams {
     cluster_key: ClusterKey,
     event_sender: EventSender,
     send_queues_by_peer: HashMap<NodeId, (SocketAddr, mpsc::Sender<Message>)>,
+    silent_peers: HashSet<NodeId>,
 }
 
 impl RaftStreams {
     pub(super) fn new(runtime: Handle, key: ClusterKey, events: EventSender) -> RaftStreams {
-        RaftStreams { runtime, cluster_key: key, event_sender: events, send_queues_by_peer: HashMap::new() }
+        RaftStreams {
+            runtime,
+            cluster_key: key,
+            event_sender: events,
+            send_queues_by_peer: HashMap::new(),
+            silent_peers: HashSet::new(),
+        }
     }
 
     /// Opens streams to these nodes and closes all other streams. Connecting in advance means that
@@ -59,6 +66,20 @@ impl RaftStreams {
         for &(to, address) in nodes {
             self.queue_for_peer(to, address);
         }
+    }
+
+    /// Opens a new stream to each peer that is no longer silent, and returns those peers. TCP has backed off
+    /// during the silence, so the old connection could stay idle for as long again.
+    pub(super) fn reconnect_returned_peers(&mut self, is_silent: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let now_silent = self.send_queues_by_peer.keys().copied().filter(|node| is_silent(*node)).collect();
+        let were_silent = std::mem::replace(&mut self.silent_peers, now_silent);
+        let returned: Vec<NodeId> = were_silent.difference(&self.silent_peers).copied().collect();
+        for &node in &returned {
+            if let Some((address, _)) = self.send_queues_by_peer.remove(&node) {
+                self.queue_for_peer(node, address);
+            }
+        }
+        returned
     }
 
     /// Queues a message. Returns false if the peer's queue is full.

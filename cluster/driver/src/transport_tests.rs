@@ -122,6 +122,19 @@ async fn streams_connect_before_the_first_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_is_replaced_once_when_a_silent_peer_returns() {
+    let (address, received, _closing) = start_peer_service().await;
+    let (events, _reported) = event_queue(64).unwrap();
+    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
+    streams.set_peers(&[(NodeId(2), address)]);
+    let replaced =
+        [false, true, true, false, false].map(|is_silent| streams.reconnect_returned_peers(|_| is_silent));
+    assert_eq!(replaced, [vec![], vec![], vec![], vec![NodeId(2)], vec![]]);
+    assert!(streams.send(NodeId(2), address, test_message(1, 10)));
+    assert!(matches!(next_event(&received).await, Event::RaftMessage(_)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_with_wrong_key_is_rejected() {
     let (address, received, _closing) = start_peer_service().await;
     let question = wire::encode_request(NodeId(2), &PeerRequest::Query(Bytes::from_static(b"abc")));

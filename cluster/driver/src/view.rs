@@ -90,6 +90,17 @@ pub struct MemberView {
 }
 
 impl ClusterView {
+    /// Returns the replicated state, or this node's copy of it while the node has no store.
+    pub fn state_or_copy(&self) -> &Arc<State> {
+        self.state_copy.as_ref().unwrap_or(&self.state)
+    }
+
+    /// Returns whether this node's secret differs from that of a running node, or is known to be retired.
+    pub fn has_secret_mismatch(&self) -> bool {
+        self.pair_status.is_locked_out
+            || self.warnings.iter().any(|warning| matches!(warning, Warning::SecretMismatch { .. }))
+    }
+
     /// Returns the balancers that forward traffic for a group. For an `all_active` group, a
     /// balancer counts if it reports itself as active and has not withdrawn its routes. For any
     /// other group, only the owner in the replicated state counts.
