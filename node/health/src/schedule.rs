@@ -26,6 +26,7 @@ use std::collections::{HashMap, HashSet};
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -278,6 +279,7 @@ struct HealthCheckTaskContext {
     /// Failures count only for checks that started at or after this time. If it is `None`, no
     /// failure counts.
     ignore_failures_before: Mutex<Option<Instant>>,
+    passed_check_count: AtomicU64,
 }
 
 /// Limits the rate at which checks start.
@@ -331,6 +333,7 @@ impl HealthChecker {
             reserved_state_change_check_permits: Semaphore::new(RESERVED_STATE_CHANGE_CHECK_PERMITS),
             check_rate_limiter: CheckRateLimiter::new(),
             ignore_failures_before: Mutex::new(Some(Instant::now())),
+            passed_check_count: AtomicU64::new(0),
         });
         HealthChecker {
             runtime,
@@ -508,6 +511,11 @@ impl HealthChecker {
         {
             lock(checked).refusals.record_accepted_client(not_before);
         }
+    }
+
+    /// Returns how many scheduled checks have passed, on all backends together.
+    pub fn passed_check_count(&self) -> u64 {
+        self.shared_task_state.passed_check_count.load(Ordering::Relaxed)
     }
 
     /// Runs the next check of a backend now, instead of at the end of its interval.

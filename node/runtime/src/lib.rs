@@ -34,6 +34,7 @@
 #![forbid(unsafe_code)]
 
 pub mod aside;
+mod backend_contact;
 pub mod backend_dns;
 pub mod balancer;
 pub mod capacity;

@@ -13,6 +13,7 @@ use komainu_cluster::node_names::node_name;
 use komainu_cluster::{BackupHeartbeatPath, ClusterHandle, ClusterView, PairSettings};
 use komainu_config::NodeConfig;
 use komainu_config::node::{Fabric, NoQuorum, Pair};
+use komainu_health::schedule::HealthChecker;
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_packet::netlink;
 use komainu_packet::segment::{ArpNdpProbeResult, ArpNdpProber, Layer2DatagramSocket};
@@ -24,6 +25,8 @@ use komainu_protocol::consensus::OnlyVoterObstacle;
 use komainu_protocol::pair::{NoQuorumPolicy, ProbeResult, TwoNodePartitionPolicy, network_probe_duration};
 use komainu_state::time::Instant;
 use komainu_state::{GroupState, State};
+
+use crate::backend_contact::BackendContact;
 
 /// The delay before a service network probe is retried after a send error.
 const NETWORK_PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -141,12 +144,18 @@ pub async fn serve_network_probe_requests(
     lane: SharedPacketDataPath,
     cluster: ClusterHandle,
     contact: PeerHeartbeatSeenFlag,
+    checker: Arc<HealthChecker>,
 ) {
     let Some(service) = config.service_network.clone() else { return };
     let (mut wanted, duration) =
         (cluster.watch_network_probe_needed(), network_probe_duration(&config.failover_timing));
     let mut probe: Option<ArpNdpProber> = None;
+    let mut backend_contact: Option<BackendContact> = None;
     loop {
+        // A change shows that one period of probing has ended, even if the next has already begun.
+        if wanted.has_changed().unwrap_or(false) {
+            backend_contact = None;
+        }
         if !*wanted.borrow_and_update() {
             if let Some(used) = probe.take() {
                 // Closing the socket blocks for some milliseconds.
@@ -157,7 +166,8 @@ pub async fn serve_network_probe_requests(
             }
         }
         let view = cluster.cluster_view_watch().borrow().clone();
-        let state = view.state_copy.as_ref().unwrap_or(&view.state);
+        let state = view.state_or_copy();
+        let backends = backend_contact.get_or_insert_with(|| BackendContact::begin(state, checker.clone()));
         // Do not probe the VIPs on a routed fabric, where the network itself replies for every
         // address.
         let groups = state.groups.iter().filter(|_| service.fabric_type == Fabric::Switched);
@@ -168,24 +178,34 @@ pub async fn serve_network_probe_requests(
         let gateway = arbiter_address(&config, &lane, state, &contact).ok();
         let link = lane.links().into_iter().find(|l| l.name == service.interface);
         let (own, subnets) = link.map(|link| (link.mac, link.addresses)).unwrap_or_default();
+        let on_link_backends =
+            backends.addresses_to_probe().iter().filter(|address| is_on_link(**address, &subnets));
+        let probed: Vec<IpAddr> = vips.iter().chain(on_link_backends).copied().collect();
         let interface = service.interface.clone();
         let opened = probe.take();
         let began = boot_time_now();
         let found = tokio::task::spawn_blocking(move || -> io::Result<(ArpNdpProber, ArpNdpProbeResult)> {
             let own = own.ok_or(io::ErrorKind::NotFound)?;
             let probe = opened.map_or_else(|| ArpNdpProber::open(&interface), Ok)?;
-            let found = probe.probe(own, gateway, &vips, duration)?;
+            let found = probe.probe(own, gateway, &probed, duration)?;
             Ok((probe, found))
         });
+        backends.ping(duration).await;
         let result = match found.await {
             Ok(Ok((used, found))) => {
                 probe = Some(used);
+                let (claimed_vips, responding_backends): (BTreeSet<IpAddr>, BTreeSet<IpAddr>) =
+                    found.claimed_addresses.iter().partition(|address| vips.contains(address));
+                if !responding_backends.is_empty() {
+                    backends.record_response();
+                }
                 ProbeResult {
                     started_at: began,
                     ended_at: boot_time_now(),
                     request_sent: true,
                     gateway_responded: gateway.map(|_| found.gateway_responded),
-                    claimed_groups: claimed_groups(state, &found.claimed_addresses, &subnets),
+                    backend_responded: backends.has_responded(),
+                    claimed_groups: claimed_groups(state, &claimed_vips, &subnets),
                 }
             }
             // Treat a send error as a failed probe, because a node that cannot probe the network
@@ -198,6 +218,7 @@ pub async fn serve_network_probe_requests(
                     ended_at: boot_time_now(),
                     request_sent: false,
                     gateway_responded: gateway.map(|_| false),
+                    backend_responded: backends.has_responded(),
                     claimed_groups: BTreeMap::new(),
                 }
             }
@@ -219,13 +240,17 @@ fn claimed_groups(
     claimed: &BTreeSet<IpAddr>,
     subnets: &[(IpAddr, u8)],
 ) -> BTreeMap<GroupId, IpAddr> {
-    let is_on_link = |vip: &IpAddr| subnets.iter().any(|(own, len)| same_prefix(*own, *vip, *len));
     let claim = |group: &GroupState| {
-        let is_visible = group.config.announce != Announce::Route && group.config.vips.iter().any(is_on_link);
+        let is_visible = group.config.announce != Announce::Route
+            && group.config.vips.iter().any(|vip| is_on_link(*vip, subnets));
         let own = group.config.vips.iter().find(|vip| claimed.contains(vip));
         own.or(claimed.first().filter(|_| !is_visible)).map(|address| (group.id, *address))
     };
     state.groups.iter().filter_map(|group| claim(group)).collect()
+}
+
+fn is_on_link(address: IpAddr, subnets: &[(IpAddr, u8)]) -> bool {
+    subnets.iter().any(|(own, len)| same_prefix(*own, address, *len))
 }
 
 fn boot_time_now() -> Instant {
@@ -236,7 +261,7 @@ fn boot_time_now() -> Instant {
 pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &str>) -> Vec<Warning> {
     let name = |node: NodeId| node_name(view, node);
     let (status, mut warnings) = (&view.pair_status, Vec::new());
-    let state = view.state_copy.as_ref().unwrap_or(&view.state);
+    let state = view.state_or_copy();
     if status.is_locked_out {
         return vec![Warning::LockedOut {}];
     }
@@ -254,13 +279,19 @@ pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &st
     let Ok(peer) = status.peer else { return warnings };
     let is_balancer = |node: &&NodeId| state.member(**node).is_some_and(|m| m.node.role == Role::Balancer);
     let peer = name(*status.other_nodes.iter().find(is_balancer).unwrap_or(&peer));
-    if let Some(obstacle) = status.only_voter_obstacle {
+    if status.only_voter_obstacle.is_some() {
         warnings.extend(status.claimed_groups.iter().filter_map(|(group, address)| {
             Some(Warning::GroupWithheld {
                 group: state.group(*group)?.config.name.clone(),
                 address: address.to_string(),
             })
         }));
+    }
+    // The peer is running and may serve, so the advice of the other warnings would cause a split brain.
+    if view.has_secret_mismatch() {
+        return warnings;
+    }
+    if let Some(obstacle) = status.only_voter_obstacle {
         if obstacle == OnlyVoterObstacle::Isolation || is_checking && status.gateway_responded == Some(false)
         {
             warnings.push(Warning::PeerAndGatewayLost { node: peer });
@@ -285,6 +316,7 @@ pub fn two_node_cluster_warnings(view: &ClusterView, arbiter: Result<IpAddr, &st
             _ if waits => Warning::PeerLostWaiting { node: peer },
             Some(address) => Warning::PeerLostVipClaimed { node: peer, address },
             None if status.gateway_responded == Some(false) => Warning::PeerAndGatewayLost { node: peer },
+            None if status.is_waiting_for_backend => Warning::PeerAndBackendsLost { node: peer },
             None => Warning::PeerLostProbing { node: peer },
         });
     } else if status.is_quorum_lost {
@@ -338,6 +370,9 @@ pub fn standalone_mode_risks(view: &ClusterView) -> Vec<String> {
             ),
         ]
     };
+    if view.has_secret_mismatch() {
+        risks.push("another node is running with a different cluster secret, and may be serving".to_owned());
+    }
     if let Some(address) = view.pair_status.claimed_groups.values().next() {
         risks.push(format!(
             "another host responded for {address} a moment ago, so that address \
@@ -384,6 +419,7 @@ mod tests {
             pair_status: TwoNodeClusterStatus {
                 no_quorum_policy: NoQuorumPolicy::Wait,
                 is_quorum_lost: false,
+                is_waiting_for_backend: false,
                 policy,
                 has_exactly_two_balancers: true,
                 peer: Ok(NodeId(2)),
@@ -521,6 +557,12 @@ mod tests {
         assert_raised_and_cleared("peer_lost_waiting", faulty, &healthy);
         let faulty = without_peer(|view| view.pair_status.gateway_responded = Some(false));
         assert_raised_and_cleared("peer_and_gateway_lost", faulty, &healthy);
+        let faulty = without_peer(|view| view.pair_status.is_waiting_for_backend = true);
+        assert_raised_and_cleared("peer_and_backends_lost", faulty, &healthy);
+        let with_wrong_secret = without_peer(|view| {
+            view.warnings.push(Warning::SecretMismatch { node_id: 2, address: "192.0.2.2:7800".to_owned() });
+        });
+        assert_eq!(with_wrong_secret, [], "the advice to force this node would cause a split brain");
         let faulty = without_peer(|view| view.pair_status.has_exactly_two_balancers = false);
         assert_raised_and_cleared("all_voters_unreachable", faulty, &healthy);
         let faulty = pair_warnings(|view| view.pair_status.is_quorum_lost = true);

@@ -130,7 +130,14 @@ impl Tasks {
         // node that was in standalone mode must check at startup whether another host claims its
         // VIPs.
         let contact = balancer.has_reached_peer.clone();
-        self.add_finite(pair::serve_network_probe_requests(config.clone(), lane(), cluster(), contact));
+        let checker = balancer.health_checker.clone();
+        self.add_finite(pair::serve_network_probe_requests(
+            config.clone(),
+            lane(),
+            cluster(),
+            contact,
+            checker,
+        ));
         self.add_finite(komainu_runtime::aside::maintain_files(config.data_dir.clone(), cluster()));
     }
 

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use komainu_system::lock;
@@ -83,6 +84,7 @@ pub(super) async fn run_check_task(
         if result.outcome == Outcome::Failed && !result.has_host_responded {
             Box::pin(subscribers.add_host_state(&mut result, &host)).await;
         }
+        common.passed_check_count.fetch_add(u64::from(result.has_passed()), Ordering::Relaxed);
         let counts = common.should_count_result(&result, began);
         if !is_suspect {
             late = Duration::ZERO;

@@ -208,8 +208,13 @@ impl ProxySupervisor {
         };
         let run = move || {
             let mut tick = IDLE_LOOP_INTERVAL;
+            let mut state: Arc<State> = Arc::default();
             while stopped.recv_timeout(tick) == Err(RecvTimeoutError::Timeout) {
-                let state = worker.cluster_view_rx.borrow_and_update().state.clone();
+                let newest = worker.cluster_view_rx.borrow_and_update().state.clone();
+                // While a node rejoins, its state is empty. Its proxy keeps the connections meanwhile.
+                if newest.index > 0 {
+                    state = newest;
+                }
                 worker.tick(&state);
                 tick = if worker.client_sockets.is_empty() { IDLE_LOOP_INTERVAL } else { LOOP_INTERVAL };
             }

@@ -226,8 +226,14 @@ impl Balancer {
         let mut last_index = 0;
         while let Some(installer) = self.table_installer() {
             let state = views.borrow_and_update().state.clone();
-            // While a node rejoins, its state is empty and its tables stay installed.
-            if state.index > 0 && state.index < std::mem::replace(&mut last_index, state.index) {
+            // While a node rejoins, its state is empty. Its tables stay installed, and its checks keep running.
+            if state.index == 0 && last_index > 0 {
+                if views.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            if state.index < std::mem::replace(&mut last_index, state.index) {
                 installer.submit_from_other_log(state.clone());
             } else {
                 installer.submit(state.clone());

@@ -61,6 +61,8 @@ pub(super) struct FlowSyncWorker {
     /// The group of each service, by service ID.
     group_by_service: HashMap<u32, GroupId>,
     owned_groups: Vec<GroupOwnership>,
+    /// The log index of the forwarding tables in the previous round.
+    installed_tables_log_index: u64,
     lost_reports: LostReportDetector,
     /// The received changes that wait for the end of a grace period, each with its sender's groups.
     deferred_changes: VecDeque<(Vec<GroupOwnership>, ReceivedFlowChanges)>,
@@ -98,6 +100,7 @@ impl FlowSyncWorker {
             peer_addresses: BTreeMap::new(),
             group_by_service: HashMap::new(),
             owned_groups: Vec::new(),
+            installed_tables_log_index: 0,
             lost_reports: LostReportDetector::default(),
             deferred_changes: VecDeque::new(),
             deferred_change_count: 0,
@@ -130,8 +133,7 @@ impl FlowSyncWorker {
         self.update_owned_groups(now);
         let mut more = self.receive(buffer, now);
         self.collect_local_flow_updates(lane, now);
-        self.flow_sync_state_machine
-            .set_installed_tables_log_index(self.data_path_state.installed_raft_log_index());
+        self.follow_installed_tables();
         self.handle_requests(lane, now);
         more |= self.dump_flows(lane);
         more |= self.apply_peer_updates(lane, now);
@@ -194,6 +196,18 @@ impl FlowSyncWorker {
         self.lost_reports.active_active_groups = active.clone().map(|g| g.id).collect();
         self.lost_reports.retain_groups(|group| view.state.group(group).is_some());
         self.flow_sync_state_machine.set_active_active_groups(active.map(|g| g.id));
+        for group in &view.state.groups {
+            let current = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
+            self.flow_sync_state_machine.forget_epochs_of_abandoned_timelines(current);
+        }
+    }
+
+    fn follow_installed_tables(&mut self) {
+        let index = self.data_path_state.installed_raft_log_index();
+        if index < std::mem::replace(&mut self.installed_tables_log_index, index) {
+            self.flow_sync_state_machine.forget_installed_tables();
+        }
+        self.flow_sync_state_machine.set_installed_tables_log_index(index);
     }
 
     /// Updates the list of groups for which this node holds a forwarding lease.

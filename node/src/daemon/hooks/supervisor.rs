@@ -169,7 +169,9 @@ impl HookSupervisor {
     fn build_ownership_report(&self) -> OwnershipReport {
         let (view, tenures) = (self.cluster.current_cluster_view(), self.cluster.tenures());
         let now = BootTime::now();
-        let groups = view.state.groups.iter().map(|group| {
+        // A group with a failover delay keeps its tenure while this node rejoins and has no state.
+        let is_rejoining = view.state_copy.is_some();
+        let groups = view.state_or_copy().groups.iter().map(|group| {
             let known = tenures.get(&group.id).copied().unwrap_or_default();
             let (ownership, epoch) = match known.current {
                 Some(tenure) => {
@@ -177,7 +179,7 @@ impl HookSupervisor {
                         && self.data_path.data_path().has_applied_tenure(group.id.0, tenure);
                     (GroupOwnershipStatus::Held { tenure, is_usable }, known.ownership_epoch)
                 }
-                None if group.owner.is_some_and(|owner| owner != view.node.id) => {
+                None if !is_rejoining && group.owner.is_some_and(|owner| owner != view.node.id) => {
                     (GroupOwnershipStatus::Standby, group.epoch)
                 }
                 None => (GroupOwnershipStatus::NotHeld, group.epoch),

@@ -207,8 +207,9 @@ impl AfPacketDataPath {
     /// Starts a handover if `lease`, which replaces `before`, takes a group over or hands it over.
     /// Never blocks.
     fn detect_handover(&self, group: u32, before: Lease, lease: Lease, now: BootTime) {
-        let is_new_owner =
-            lease.may_reply_to_arp(now) && lease.ownership_epoch > before.ownership_epoch.max(1);
+        // The epoch is lower than before if this node has served a timeline that was abandoned since.
+        let is_new_epoch = lease.ownership_epoch > 1 && lease.ownership_epoch != before.ownership_epoch;
+        let is_new_owner = lease.may_reply_to_arp(now) && is_new_epoch;
         let is_former_owner =
             before.may_reply_to_arp(now) && !lease.may_reply_to_arp(now) && lease.may_forward(now);
         if is_new_owner || is_former_owner {
