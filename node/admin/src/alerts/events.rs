@@ -130,6 +130,8 @@ fn maintenance_state_transition(event: &Event) -> Option<(bool, bool)> {
 struct OwnerAndMaintenanceTracker<'e> {
     owner_by_group: BTreeMap<&'e str, &'e str>,
     nodes_and_backends_in_maintenance: BTreeSet<&'e str>,
+    /// The proxies that are down only because their balancer is unreachable.
+    proxies_of_silent_nodes: BTreeSet<&'e str>,
     /// The backends and proxies that failed during maintenance and are still down. The key is the
     /// event subject. The value holds the failure event and the Raft log index of the end of
     /// maintenance (`None` while maintenance continues).
@@ -183,6 +185,12 @@ impl<'e> OwnerAndMaintenanceTracker<'e> {
                 return raises_alert
                     .then(|| (AlertKind::OwnerChange, describe_owner_change(event, before, node)));
             }
+            // The warning about the unreachable node covers its proxy, if the silence lasts.
+            EventData::ProxyDown { .. } if event.is_proxy_of_silent_node() => {
+                self.proxies_of_silent_nodes.insert(subject);
+                return None;
+            }
+            EventData::ProxyUp {} if self.proxies_of_silent_nodes.remove(subject) => return None,
             EventData::BackendDown { .. } | EventData::ProxyDown { .. } => {
                 let is_planned =
                     self.nodes_and_backends_in_maintenance.contains(node_or_backend_name(subject));

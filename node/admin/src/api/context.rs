@@ -7,6 +7,8 @@ use komainu_cluster::{ClusterHandle, ClusterView};
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_proto::cluster::{node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::RECOMMENDED_FAILOVER_DELAY_MS;
+use komainu_proto::former_defaults::FORMAT_OF_CURRENT_DEFAULTS;
 use komainu_runtime::balancer::Balancer;
 use komainu_runtime::node_addresses::NodeAddressCache;
 use komainu_state::State;
@@ -107,6 +109,28 @@ impl Context {
     /// Returns the parts of the daemon that are needed to send an alert.
     pub fn alert_context(&self) -> AlertSenderHandles {
         AlertSenderHandles { cluster: self.cluster.clone(), cluster_secret: self.cluster_secret.clone() }
+    }
+
+    /// Returns the failover delay that the tools write for a new group, or 0 for none. A move is costly with a
+    /// floating IP, and for any group if this node runs hooks.
+    pub fn recommended_failover_delay_ms(&self, has_floating_ip: bool) -> u32 {
+        let config = self.balancer.as_ref().map(|balancer| &balancer.config);
+        let has_hooks =
+            config.is_some_and(|config| config.group_hooks.is_some() || config.owner_hook.is_some());
+        let is_recommended = (has_floating_ip || has_hooks) && self.all_members_read_current_defaults();
+        if is_recommended { RECOMMENDED_FAILOVER_DELAY_MS } else { 0 }
+    }
+
+    /// A member that is down counts with the format that the cluster has stored for it. If no format is
+    /// known, the leader decides whether the change can be replicated.
+    pub(crate) fn all_members_read_current_defaults(&self) -> bool {
+        let view = self.cluster.current_cluster_view();
+        let others = view.members.iter().filter(|member| member.node.id != view.node.id);
+        let mut formats = others.filter_map(|member| {
+            let stored_format = view.state.member(member.node.id)?.format;
+            member.format.or((stored_format != 0).then_some(stored_format))
+        });
+        formats.all(|format| format >= FORMAT_OF_CURRENT_DEFAULTS)
     }
 
     /// Returns this node's copy of the replicated state.

@@ -130,17 +130,19 @@ impl DailyFiles {
             let events = text.lines().rev().filter(|line| line.starts_with("{\"event\""));
             events.flat_map(line::parse_lines).find_map(|line| match line {
                 HistoryLine::Event(event) => Some(event),
-                HistoryLine::Slot(_) | HistoryLine::Outage(_) => None,
+                HistoryLine::Slot(_) | HistoryLine::Outage(_) | HistoryLine::Stall(_) => None,
             })
         })
     }
 
-    /// Passes the outages of all days to `visit`, oldest first.
-    pub(super) fn for_each_outage(&self, mut visit: impl FnMut(HistoryLine)) {
+    /// Passes the outages and the stalls of all days to `visit`, oldest first.
+    pub(super) fn for_each_outage_and_stall(&self, mut visit: impl FnMut(HistoryLine)) {
         for (name, _) in self.list_files() {
             let Ok(file) = fs::File::open(self.0.join(name)) else { continue };
             let lines = io::BufReader::new(file).split(b'\n').map_while(Result::ok);
-            for bytes in lines.filter(|line| line.starts_with(b"{\"outage\"")) {
+            for bytes in
+                lines.filter(|line| line.starts_with(b"{\"outage\"") || line.starts_with(b"{\"stall\""))
+            {
                 line::parse_lines(&String::from_utf8_lossy(&bytes)).for_each(&mut visit);
             }
         }

@@ -11,6 +11,7 @@ use komainu_state::Event;
 use serde::{Deserialize, Serialize};
 
 use super::outages::Outage;
+use super::stalls::Stall;
 
 /// The length of one time slot of the traffic history. Slots start at the same wall-clock times on
 /// every node, so the slots of different nodes can be merged.
@@ -27,6 +28,8 @@ pub enum HistoryLine {
     /// An outage, during which clients were not served. A later history line can extend the outage
     /// by repeating its start time.
     Outage(Outage),
+    /// A period in which this node did not run.
+    Stall(Stall),
 }
 
 /// The traffic and node availability that were observed in one period of [`TIME_SLOT_DURATION_MS`].
@@ -101,6 +104,7 @@ impl HistoryLine {
             HistoryLine::Event(event) => event.wall_ms,
             HistoryLine::Slot(slot) => slot.at_ms,
             HistoryLine::Outage(outage) => outage.at_ms,
+            HistoryLine::Stall(stall) => stall.at_ms,
         }
     }
 

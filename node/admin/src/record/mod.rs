@@ -15,16 +15,20 @@
 //! | [`recent`] | The last hour and day in memory, for `komainu status` |
 //! | [`traffic_totals`] | The conversion of cumulative counters into slots |
 //! | [`outages`] | The periods in which clients were not served |
+//! | [`stalls`] | The periods in which this node did not run |
+//! | `event_order` | The order of events |
 //! | [`report`], `timeline` | The summary of a period, for `komainu report` |
 //!
 //! `api::status::recorder` feeds new events and counter samples into the history.
 
+mod event_order;
 mod files;
 mod history_store;
 pub mod line;
 pub mod outages;
 mod recent;
 pub mod report;
+pub mod stalls;
 mod timeline;
 pub(crate) mod traffic_totals;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 use super::outages::{MAX_RETAINED_OUTAGES, Outage};
+use super::stalls::{MAX_RETAINED_STALLS, Stall};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -35,6 +36,8 @@ pub(super) struct RecentHistory {
     pub(super) client_outages: VecDeque<Outage>,
     /// The ongoing outages, during which clients are not served.
     pub(super) ongoing_outages: Vec<Outage>,
+    /// This node's newest stalls, from all days of the history.
+    pub(super) stalls: VecDeque<Stall>,
 }
 
 impl RecentHistory {
@@ -53,6 +56,14 @@ impl RecentHistory {
                 }
                 if self.client_outages.len() > MAX_RETAINED_OUTAGES {
                     self.client_outages.pop_front();
+                }
+            }
+            HistoryLine::Stall(stall) => {
+                if self.stalls.back().is_none_or(|newest| newest.at_ms < stall.at_ms) {
+                    self.stalls.push_back(stall.clone());
+                }
+                if self.stalls.len() > MAX_RETAINED_STALLS {
+                    self.stalls.pop_front();
                 }
             }
             HistoryLine::Event(event) => {

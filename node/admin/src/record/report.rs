@@ -13,6 +13,7 @@ use komainu_proto::domain::{Document, Health};
 use komainu_state::{AUTOMATIC_CHANGE_AUTHOR, Event, EventKind, State};
 use komainu_view::timeline::TimelineKind;
 
+use super::event_order;
 use super::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 use super::outages::{self, MAX_RETAINED_OUTAGES, Outage};
 
@@ -38,6 +39,8 @@ pub struct ReportBuilder {
     event_hashes: HashSet<u64>,
     /// The outages as each node observed them.
     observed_outages: Vec<Outage>,
+    /// The stalls of all nodes, by their start and the node.
+    stalls: BTreeMap<(u64, String), Event>,
     /// The start times of the time slots that are already included in the totals.
     time_slots_already_in_totals: BTreeSet<u64>,
     /// The five-minute time slots with incomplete data: a node sampled the traffic counters for
@@ -81,6 +84,9 @@ impl ReportBuilder {
                     }
                 }
                 HistoryLine::Outage(outage) => self.observed_outages.push(outage),
+                HistoryLine::Stall(stall) => {
+                    _ = self.stalls.insert((stall.at_ms, stall.node.clone()), stall.to_event())
+                }
                 HistoryLine::Slot(slot) if slot.sampled_ms * 10 >= TIME_SLOT_DURATION_MS * 9 => {
                     self.add_time_slot(slot)
                 }
@@ -165,8 +171,11 @@ impl ReportBuilder {
     /// Returns the events of the period, oldest first. `state` is the current cluster state.
     pub fn into_events(mut self, state: &State) -> Vec<Event> {
         let client_outages = self.client_outages(state);
-        self.events.sort_by_key(|event| event.index);
+        let abandoned = event_order::sort_and_take_abandoned(&mut self.events, state);
         outages::insert_lease_expiry_events(&mut self.events, &client_outages);
+        for event in abandoned.into_iter().chain(self.stalls.into_values()) {
+            event_order::insert_by_time(&mut self.events, event);
+        }
         let requested = self.period_start_ms..self.period_end_ms;
         self.events.retain(|event| requested.contains(&event.wall_ms));
         self.events
@@ -201,8 +210,13 @@ impl ReportBuilder {
         let gaps = gaps.filter(|(from, until)| until - from >= TIME_SLOT_DURATION_MS);
         let gaps =
             gaps.map(|(from_unix_ms, until)| TimeSpan { from_unix_ms, until_unix_ms: Some(until) }).collect();
-        // Sort by log index instead of time, because the nodes' clocks differ.
-        self.events.sort_by_key(|event| event.index);
+        let abandoned = event_order::sort_and_take_abandoned(&mut self.events, state);
+        // The owners and health states of an abandoned timeline have no event that ends them.
+        for event in
+            abandoned.into_iter().filter(|event| !matches!(event.kind, EventKind::Owner | EventKind::Health))
+        {
+            event_order::insert_by_time(&mut self.events, event);
+        }
         let client_outages = self.client_outages(state);
         self.add_unreachable_time(state, &client_outages);
         let mut owners = self.ownership_periods(state);

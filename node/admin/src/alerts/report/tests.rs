@@ -145,6 +145,18 @@ fn burst_of_events_becomes_one_message_with_the_latest_states() {
 }
 
 #[test]
+fn stall_of_the_owner_raises_one_alert() {
+    let mut sim = Simulation::new();
+    sim.add_event("web", EventData::GroupAssigned { node: "lb1".into(), epoch: 1 });
+    assert_eq!(sim.poll_every_second(0..20, &[]), []);
+    sim.add_event("web", EventData::GroupAssigned { node: "lb2".into(), epoch: 2 });
+    sim.add_event("proxy on lb1", EventData::ProxyDown { reason: komainu_state::SILENT_PROXY_REASON.into() });
+    assert_eq!(sim.poll_every_second(20..25, &[]), expected_message(23, &["happened group_assigned web"]));
+    sim.add_event("proxy on lb1", EventData::ProxyUp {});
+    assert_eq!(sim.poll_every_second(25..120, &[]), []);
+}
+
+#[test]
 fn outage_between_two_messages_is_reported_with_its_start_and_end() {
     let mut sim = Simulation::new();
     let all_down = [Condition::AllBackendsDown { service: "web".into(), vip: String::new() }];

@@ -2,7 +2,7 @@
 
 use komainu_proto::diagnostics::FieldWarning;
 use komainu_proto::domain::{Group, Service};
-use komainu_proto::former_defaults::{self, FORMAT_OF_CURRENT_DEFAULTS};
+use komainu_proto::former_defaults;
 use komainu_state::Change;
 
 use crate::api::context::Context;
@@ -26,20 +26,8 @@ pub(super) fn adapt_defaults(
     groups: &mut [Group],
     services: &mut [Service],
 ) -> Option<FieldWarning> {
-    if all_members_read_current_defaults(context) {
+    if context.all_members_read_current_defaults() {
         return None;
     }
     former_defaults::substitute(groups, services)
-}
-
-/// A member that is down counts with the format that the cluster has stored for it. If no format is
-/// known, the leader decides whether the change can be replicated.
-fn all_members_read_current_defaults(context: &Context) -> bool {
-    let view = context.cluster.current_cluster_view();
-    let others = view.members.iter().filter(|member| member.node.id != view.node.id);
-    let mut formats = others.filter_map(|member| {
-        let stored_format = view.state.member(member.node.id)?.format;
-        member.format.or((stored_format != 0).then_some(stored_format))
-    });
-    formats.all(|format| format >= FORMAT_OF_CURRENT_DEFAULTS)
 }

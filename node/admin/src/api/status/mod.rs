@@ -24,6 +24,7 @@ mod pause_outages;
 pub(super) mod proxy_sessions;
 pub mod recorder;
 mod redundancy;
+mod repeated_failovers;
 pub mod report;
 pub mod response;
 mod restart_outages;

@@ -137,7 +137,7 @@ fn reasons_node_cannot_take_over(
     match &member.health {
         None => lacks.push("the node has not yet reported whether it is eligible to own VIPs".to_owned()),
         Some(health) if !health.is_eligible() => {
-            lacks.push(format!("the node is ineligible: {}", health.ineligible_reason))
+            lacks.push(format!("the node is ineligible: {}", health.describe_ineligibility()))
         }
         Some(_) => {}
     }

@@ -209,8 +209,8 @@ pub(super) async fn record_outages(context: &Context) {
     }
 }
 
-/// Returns the outages that this node and the other reachable nodes have observed.
-pub(super) async fn collect_cluster_outages(context: &Context) -> Vec<Outage> {
+/// Returns the outages and the stalls that this node and the other reachable nodes have observed.
+pub(super) async fn collect_cluster_observations(context: &Context) -> Vec<HistoryLine> {
     let view = context.cluster.current_cluster_view();
     let peers = view.members.iter().filter(|m| m.alive && m.raft_id.is_some() && m.node.id != view.node.id);
     let peers: Vec<_> = peers.map(|peer| peer.node.id).collect();
@@ -220,11 +220,8 @@ pub(super) async fn collect_cluster_outages(context: &Context) -> Vec<Outage> {
         Answer::Outages(lines) => Some(lines),
         _ => None,
     });
-    let of_peers = texts.flat_map(|lines| line::parse_lines(lines)).filter_map(|line| match line {
-        HistoryLine::Outage(outage) => Some(outage),
-        _ => None,
-    });
-    of_peers.chain(context.history_store.client_outages()).collect()
+    let of_peers = texts.flat_map(|lines| line::parse_lines(lines));
+    of_peers.chain(context.history_store.own_observations()).collect()
 }
 
 #[cfg(test)]
@@ -316,7 +313,7 @@ mod isolation_tests {
                 _ => panic!("{code} was recorded as {saved:?}"),
             }
         }
-        assert_eq!(omitted, ["cluster_not_formed", "no_leader", "quorum_lost"]);
+        assert_eq!(omitted, ["cluster_not_formed", "no_leader", "quorum_lost", "no_leader_with_this_secret"]);
     }
 
     #[test]

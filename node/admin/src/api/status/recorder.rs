@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use komainu_cluster::node_names::node_name;
 use komainu_state::Event;
 use komainu_state::time::unix_time_ms;
+use komainu_system::saturating_millis;
 use tokio::time::MissedTickBehavior;
 
 use super::outages;
@@ -15,18 +16,40 @@ use super::ownership;
 use super::response;
 use crate::api::context::Context;
 use crate::record::line::HistoryLine;
+use crate::record::stalls::Stall;
 use crate::record::traffic_totals::SAMPLE_INTERVAL;
 
 /// The minimum time between two samples of the counters.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which this node looks for a stall of its own.
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Events that arrive within this time are written in one batch.
 const EVENT_BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// Records events, traffic and outages until the cluster layer shuts down.
+/// Records events, traffic, outages and stalls until the cluster layer shuts down.
 pub async fn run_recorder(context: Context) {
     tokio::select! {
         () = record_events_and_traffic(&context) => {}
         () = outages::record_outages(&context) => {}
+        () = record_stalls(&context) => {}
+    }
+}
+
+/// Records this node's stalls, at most one per [`STALL_POLL_INTERVAL`]. Never returns.
+async fn record_stalls(context: &Context) {
+    let mut views = context.cluster.cluster_view_watch();
+    loop {
+        let before = views.borrow_and_update().clone();
+        komainu_system::ticks::next_tick(STALL_POLL_INTERVAL).await;
+        let Some(recent) = context.cluster.take_recent_stall() else { continue };
+        let duration_ms = saturating_millis(recent.duration);
+        let stall = Stall {
+            at_ms: recent.ended_at_unix_ms.saturating_sub(duration_ms),
+            duration_ms,
+            node: before.node.name.clone(),
+            log_index: before.state_or_copy().index,
+        };
+        context.history_store.queue_lines_for_writing(vec![HistoryLine::Stall(stall)]);
     }
 }
 

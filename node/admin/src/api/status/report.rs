@@ -62,16 +62,18 @@ pub async fn events_in_period(context: &Context, request: &EventsRequest) -> Res
     Ok(events.iter().map(line::event_to_wire).collect())
 }
 
-/// Returns the events in the replicated state. Also adds an event for each lease that expired
-/// during a loss of quorum. The added events cover the same period as the replicated events.
+/// Returns the events in the replicated state. Also adds an event for each stall, and for each lease that
+/// expired during a loss of quorum. The added events cover the same period as the replicated events.
 pub async fn recent_events(context: &Context) -> Vec<Event> {
-    let observed = outages::collect_cluster_outages(context).await;
+    let mut observed = outages::collect_cluster_observations(context).await;
     let state = context.replicated_state();
     let mut builder = ReportBuilder::new(0, u64::MAX, None);
-    let oldest = state.events.front().map(|event| event.index);
-    builder.add_history_lines(
-        observed.into_iter().filter(|outage| outage.leader_lost_at >= oldest).map(HistoryLine::Outage),
-    );
+    let oldest = state.events.front();
+    observed.retain(|line| match line {
+        HistoryLine::Outage(outage) => outage.leader_lost_at >= oldest.map(|event| event.index),
+        _ => oldest.is_none_or(|event| line.timestamp_unix_ms() >= event.wall_ms),
+    });
+    builder.add_history_lines(observed);
     builder.add_history_lines(state.events.iter().map(|event| HistoryLine::Event((**event).clone())));
     builder.into_events(&state).iter().map(line::event_to_wire).collect()
 }
@@ -133,9 +135,7 @@ async fn collect_history(
     let events = state.events.iter().filter(|event| (from..to).contains(&event.wall_ms));
     builder.add_history_lines(events.map(|event| HistoryLine::Event((**event).clone())));
     builder.add_history_lines([HistoryLine::Slot(context.history_store.current_time_slot())]);
-    builder.add_history_lines(
-        outages::collect_cluster_outages(context).await.into_iter().map(HistoryLine::Outage),
-    );
+    builder.add_history_lines(outages::collect_cluster_observations(context).await);
     builder.flush_partial_time_slots();
     let view = context.cluster.current_cluster_view();
     let others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);

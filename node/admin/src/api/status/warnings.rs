@@ -142,6 +142,10 @@ pub fn overall_health(view: &ClusterView, warnings: &[admin::Warning]) -> admin:
 
 /// Returns the warnings about the cluster as a whole. Root causes are listed before their effects.
 pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
+    // The other nodes are not unreachable then, and may be serving.
+    if view.leader.is_none() && view.has_secret_mismatch() && !view.state_or_copy().members.is_empty() {
+        return vec![Warning::NoLeaderWithThisSecret {}];
+    }
     if let Some(warning) = cluster_not_formed_warning(view) {
         return vec![warning];
     }
@@ -156,6 +160,7 @@ pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
     warnings.extend(no_standby_warnings(view));
     warnings.extend(preferred_node_warnings(view));
     warnings.extend(balancer_not_ready_warnings(view));
+    warnings.extend(super::repeated_failovers::warnings(&view.state, unix_time_ms()));
     let unowned = view.state.groups.iter().filter(|group| effective_owner(group, view, None).is_none());
     warnings.extend(unowned.map(|group| Warning::GroupWithoutOwner { group: group.config.name.clone() }));
     warnings.extend(service_warnings(view));
@@ -307,7 +312,7 @@ fn no_standby_reason(balancer: &MemberView, owner: &MemberView) -> Option<String
     }
     let health =
         balancer.health.as_ref().filter(|health| !health.can_serve() || lacks_gateway_of(balancer, owner))?;
-    Some(format!("node {} is ineligible: {}", member_name_or_id(balancer), health.ineligible_reason))
+    Some(format!("node {} is ineligible: {}", member_name_or_id(balancer), health.describe_ineligibility()))
 }
 
 /// Returns whether `balancer` does not reach its gateway while `other` does.

@@ -75,10 +75,9 @@ pub fn answer_query(context: &Context, query: Query) -> Answer {
         }
         (Query::Details(_), _) => Answer::Details(node::local_node_details(context).encode_to_vec()),
         (Query::Record(query), _) => read_history(context, query),
-        (Query::Outages(_), _) => {
-            let lines = context.history_store.client_outages().into_iter().map(HistoryLine::Outage);
-            Answer::Outages(lines.map(|line| line.to_text()).collect())
-        }
+        (Query::Outages(_), _) => Answer::Outages(
+            context.history_store.own_observations().iter().map(HistoryLine::to_text).collect(),
+        ),
         (Query::Subnets(_), balancer) => {
             let links = context.data_path().map(|lane| lane.links()).unwrap_or_default();
             let is_routed = balancer.is_some_and(|balancer| balancer.owner_hook_progress.is_routed());

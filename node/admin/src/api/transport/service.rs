@@ -188,7 +188,13 @@ impl Admin for AdminService {
         }
         let (document, managed_services) =
             (Some(Document::from(&document)), Document::from(&managed).services);
-        Ok(Response::new(ExportResponse { revision, document, managed_services }))
+        Ok(Response::new(ExportResponse {
+            revision,
+            document,
+            managed_services,
+            failover_delay_ms_for_floating_ip: self.context.recommended_failover_delay_ms(true),
+            failover_delay_ms_for_other_groups: self.context.recommended_failover_delay_ms(false),
+        }))
     }
 
     async fn managed_services_get(
@@ -896,8 +902,13 @@ async fn send_events(
     }
     let mut view = context.cluster.cluster_view_watch();
     let mut after = after;
+    let mut last_index = 0;
     loop {
         let state = view.borrow_and_update().state.clone();
+        // This node has rejoined a log with lower indexes, so the stream continues from there.
+        if state.index > 0 && state.index < std::mem::replace(&mut last_index, state.index) {
+            after = state.index;
+        }
         // One Raft log entry can produce several events. They all appear in the replicated state at
         // once, so the client never gets an incomplete set.
         for event in state.events.iter().filter(|event| event.index > after) {
@@ -942,7 +953,7 @@ fn switchover_target(
         } else {
             health
                 .filter(|h| !serves(h) || (reached && h.gateway_reachable == Some(false)))
-                .map(|health| format!("{name} is not eligible: {}", health.ineligible_reason))
+                .map(|health| format!("{name} is not eligible: {}", health.describe_ineligibility()))
                 .or_else(|| {
                     Some(format!(
                         "{name} is not ready to serve this group: {}",

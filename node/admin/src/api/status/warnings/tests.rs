@@ -160,6 +160,18 @@ fn lack_of_a_leader_is_reported_until_one_is_elected() {
 }
 
 #[test]
+fn node_with_a_wrong_secret_reports_no_outage() {
+    let faulty = warnings_with(|view| {
+        view.leader = None;
+        view.members[1..].iter_mut().for_each(|member| member.alive = false);
+        view.warnings.push(Warning::SecretMismatch { node_id: 2, address: "192.0.2.2:7800".to_owned() });
+    });
+    assert!(faulty.iter().all(|warning| !warning.text.contains("node force")), "{faulty:?}");
+    assert!(faulty.iter().all(|warning| warning.code != "group_without_owner"), "{faulty:?}");
+    assert_raised_and_cleared("no_leader_with_this_secret", faulty, warnings(&healthy_view()));
+}
+
+#[test]
 fn lost_redundancy_is_expected_only_if_the_absent_node_is_drained() {
     let severity = |drained: Option<u64>, absent: u64| {
         let mut view = healthy_view();
