@@ -173,6 +173,17 @@ pub(super) async fn show_form(
             request.field_values.0.insert("name".to_owned(), format!("{}-copy", copied.name));
         }
     }
+    if request.edited_item.kind == ConfigItemKind::Group
+        && request.source_item().is_new()
+        && !url_fields.has("again")
+    {
+        // Every template for a group sets up a floating IP.
+        let delay_ms = site.api.context().recommended_failover_delay_ms(request.service_template.is_some());
+        request
+            .field_values
+            .0
+            .extend((delay_ms > 0).then(|| ("failover_delay_ms".to_owned(), delay_ms.to_string())));
+    }
     Ok(request.render_form(Vec::new(), Vec::new()).await)
 }
 

@@ -43,6 +43,8 @@ pub struct Group {
     pub keys: Keys,
     pub is_from_vrrp: bool,
     pub is_local: bool,
+    /// Whether a script runs when the group moves.
+    pub has_hooks: bool,
     pub local_ports: Vec<String>,
     /// The subnets that keepalived adds together with the VIPs.
     pub subnets: BTreeSet<Network>,

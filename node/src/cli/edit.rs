@@ -32,13 +32,14 @@ pub async fn add_group(client: &Client, output: &Output, args: GroupAddArgs) -> 
         all_active,
         local,
         local_ports,
+        failover_delay_ms,
         managed_by,
         options,
     } = args;
     if let Some(prefer) = &prefer {
         check_preferred_node(client, prefer).await?;
     }
-    let group = Group {
+    let mut group = Group {
         name,
         vips,
         snat,
@@ -52,6 +53,17 @@ pub async fn add_group(client: &Client, output: &Output, args: GroupAddArgs) -> 
         managed_by,
         ..Group::default()
     };
+    let delay_ms = match failover_delay_ms {
+        Some(delay_ms) => delay_ms,
+        None => recommended_failover_delay_ms(client, &group).await?,
+    };
+    group.failover_delay_ms = Some(delay_ms).filter(|delay_ms| *delay_ms > 0);
+    if failover_delay_ms.is_none() && delay_ms > 0 {
+        output.print_progress(&format!(
+            "note: the group waits {delay_ms} ms for a silent owner, because a move would break the connections \
+             to a floating IP or run hooks; --failover-delay-ms 0 moves it at once"
+        ));
+    }
     edit_and_apply(client, output, None, options, |current| {
         if current.groups.iter().any(|existing| existing.name == group.name) {
             return Err(CliError::new(format!(
@@ -62,6 +74,14 @@ pub async fn add_group(client: &Client, output: &Output, args: GroupAddArgs) -> 
         Ok(edit::add_group(current, group))
     })
     .await
+}
+
+async fn recommended_failover_delay_ms(client: &Client, group: &Group) -> Result<u32, CliError> {
+    let exported = document::fetch_config_export(client, None).await?;
+    Ok(match group.delivers_to_host_stack() {
+        true => exported.failover_delay_ms_for_floating_ip,
+        false => exported.failover_delay_ms_for_other_groups,
+    })
 }
 
 async fn check_preferred_node(client: &Client, prefer: &str) -> Result<(), CliError> {

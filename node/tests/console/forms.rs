@@ -500,7 +500,9 @@ fn floating_ip_is_created_from_its_template_without_toml() {
     assert_eq!(apply_reviewed_change(&alice, url, &review).status, 303);
     let exported = node.run_cli_ok(&["export"], "");
     assert!(
-        ["local = true", "type = \"dns\"", "port = 53"].iter().all(|text| exported.contains(text)),
+        ["local = true", "failover_delay_ms = 3000", "type = \"dns\"", "port = 53"]
+            .iter()
+            .all(|text| exported.contains(text)),
         "{exported}"
     );
 

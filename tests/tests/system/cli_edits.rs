@@ -55,4 +55,12 @@ fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
 
     let history = run_cli(&bed, 0, "history");
     assert_contains(&history, &["added group web", "added service web", "changed service web (port)"]);
+
+    assert!(!run_cli(&bed, 0, "export").contains("failover_delay_ms"));
+    let floating_ip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER + 1)[0];
+    assert_contains(
+        &run_cli(&bed, 0, &format!("group add dns --vip {floating_ip} --local")),
+        &["waits 3000 ms"],
+    );
+    assert_contains(&run_cli(&bed, 0, "export"), &["failover_delay_ms = 3000"]);
 }

@@ -221,7 +221,10 @@ fn fields_of(table: &str, general: &[&str]) -> Vec<FormField> {
 }
 
 fn group_fields() -> Vec<FormField> {
-    let mut own = fields_of("group", &["name", "vips", "snat", "gateways", "prefer", "local", "local_ports"]);
+    let mut own = fields_of(
+        "group",
+        &["name", "vips", "snat", "gateways", "prefer", "local", "local_ports", "failover_delay_ms"],
+    );
     for field in own.iter_mut().filter(|field| field.name.starts_with("track")) {
         field.section = FormSection::AdvancedTrackedCheck;
         if field.name == "track" {

@@ -93,6 +93,7 @@ fn build_group(set: &[&Instance], name: String, notes: &mut Notes) -> Group {
         gateways: first.gateways.iter().copied().collect(),
         is_from_vrrp: true,
         is_local: set.iter().all(|instance| instance.accepts),
+        has_hooks: !first.hooks.is_empty(),
         ..Group::default()
     };
     let mut known = BTreeSet::new();

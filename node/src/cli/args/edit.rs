@@ -112,6 +112,10 @@ pub struct GroupAddArgs {
     /// Repeat the option for several ports
     #[arg(long = "local-port", value_name = "PROTOCOL/PORT", value_parser = parse_local_port)]
     pub local_ports: Vec<LocalPort>,
+    /// How long the group waits for an owner that has gone silent. The default is 3000 with a floating IP or
+    /// with hooks, and 0 otherwise
+    #[arg(long, value_name = "MILLISECONDS")]
+    pub failover_delay_ms: Option<u32>,
     /// Name of the manager that owns the group's services, and sets them with `group apply`
     #[arg(long, value_name = "NAME")]
     pub managed_by: Option<String>,
