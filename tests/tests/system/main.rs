@@ -80,6 +80,7 @@ mod setup;
 mod setup_faults;
 mod shutdown;
 mod site_networks;
+mod stalls;
 mod sticky_drain;
 mod tcp_proxy;
 mod traffic;

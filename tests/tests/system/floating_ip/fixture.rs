@@ -194,7 +194,8 @@ pub fn wait_until_healthy(bed: &TestBed) {
         let mut balancers = status.cluster.members.iter().filter(|m| m.name != "wit");
         balancers.all(|m| m.fit == Some(true))
             && !status.has_warning("node_not_ready")
-            && status.health.state == "healthy"
+            // The tests cause many failovers.
+            && (status.health.state == "healthy" || status.warnings.iter().all(|w| w.code == "repeated_failovers"))
     };
     bed.cluster.wait_for_status("wit", "a healthy cluster", CLUSTER_STATE_WAIT_TIMEOUT, is_healthy).unwrap();
 }
