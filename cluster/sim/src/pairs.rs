@@ -491,8 +491,11 @@ mod tests {
             w.run_for(3_000 * MS).unwrap();
             assert!(!w.is_standalone(other) && w.group_owner(TEST_GROUP_ID).is_none());
             w.service_network.nodes_without_gateway.clear();
+            // The peer's switch port may recover later than the gateway's.
+            w.run_for(900 * MS).unwrap();
+            assert!(!w.is_standalone(other));
             assert!(
-                w.run_until(w.now + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
+                w.run_until(w.now + 500 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );

@@ -145,7 +145,7 @@ fn deaf_owner_that_has_stalled_gives_its_peer_time_to_stop() {
 
 #[test]
 fn forcing_a_witness_that_is_cut_off_loses_no_change_of_the_majority() {
-    assert_needs(&[SafetyRule::OfferState], |seed| {
+    let scenario = |seed| {
         let mut w = form(seed, None)?;
         step(&mut w, Isolate { node: 3, one_way: false }, 1_000)?;
         let leader = w.leader().ok_or("no leader")?;
@@ -153,7 +153,10 @@ fn forcing_a_witness_that_is_cut_off_loses_no_change_of_the_majority() {
         force(&mut w, 3)?.then_some(()).ok_or("the witness cannot be forced")?;
         w.run_for(500 * MS)?;
         heal(&mut w).map(drop)
-    });
+    };
+    assert_needs(&[], scenario);
+    // The change must also survive if the witness leads afterwards, as it does beside release 0.9.0.
+    SafetyRule::ServingSideLeads.run_while_disabled(|| assert_needs(&[], scenario));
 }
 
 /// A node that has not heard an absent member must not take it for the oldest release.

@@ -104,9 +104,12 @@ pub(super) fn yield_during_a_slow_write(slow: u64) -> Outcome {
     step(&mut w, StallDisk { node: slow, duration: 700 * MS }, 0)?;
     step(&mut w, Isolate { node: slow, one_way: false }, 500)?;
     step(&mut w, StallRaftThread { node: slow, duration: 400 * MS }, 0)?;
+    // An eligible owner would insist on its timeline, which hides the fault.
+    (1..=2).try_for_each(|node| w.set_node_ownership_eligibility(node, false))?;
     step(&mut w, Heal, 1_000)?;
     let is_unchanged =
         w.machines[&(3 - slow)].hooks.runs.len() <= 1 && w.group_owner(GROUP) == Some(3 - slow);
+    (1..=2).try_for_each(|node| w.set_node_ownership_eligibility(node, true))?;
     heal(&mut w)?;
     is_unchanged.then_some(()).ok_or("both nodes have yielded".to_owned())
 }

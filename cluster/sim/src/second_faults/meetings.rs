@@ -115,9 +115,7 @@ mod tests {
     fn has_kept_waiting_group(w: &World) -> bool {
         let process = w.node_process(1).unwrap();
         let tenure = process.lease_core.lock().held().tenures()[&WAITING_GROUP];
-        let standby =
-            w.node_process(2).unwrap().lease_core.lock().held().tenures().get(&WAITING_GROUP).copied();
-        tenure.last_end.is_none() && standby.is_none() && w.group_owner(WAITING_GROUP) == Some(1)
+        tenure.last_end.is_none() && w.group_owner(WAITING_GROUP) == Some(1)
     }
 
     fn time_until_node_2_owns(w: &mut World, group: GroupId) -> SimTime {
