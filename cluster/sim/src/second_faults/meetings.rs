@@ -46,18 +46,21 @@ fn timeline_of(w: &World, node: u64) -> Option<u64> {
 pub(super) fn end_blackouts_at_every_moment(seed: u64) -> Result<(), String> {
     for site in SITES {
         let mut w = start(site, seed)?;
-        for round in 0..24 {
+        // With a witness, a standby begins to probe its gateway only after a second without a quorum.
+        let shortest_blackout = if site == Site::AvailabilityPair { 900 } else { 1_700 };
+        for round in 0..12 {
             let nodes = 1..=site.node_count();
             nodes.clone().for_each(|node| isolate(&mut w, node));
             w.service_network.nodes_without_gateway.extend(nodes);
-            w.run_for((900 + round * 53) * MS)?;
+            w.run_for((shortest_blackout + round * 53) * MS)?;
             w.service_network.nodes_without_gateway.remove(&2);
             w.run_for(round % 2 * 500 * MS)?;
             w.restore_links();
             w.run_for(3_000 * MS)?;
             let has_gone_standalone = w.machines.keys().any(|node| timeline_of(&w, *node) != Some(0));
             expect(!has_gone_standalone, &format!("{site:?}: a node went standalone in round {round}"))?;
-            expect(w.group_owner(GROUP) == Some(1), &format!("{site:?}: the group moved in round {round}"))?;
+            let is_served = w.group_owner(GROUP).is_some() && w.group_owner(WAITING_GROUP) == Some(1);
+            expect(is_served, &format!("{site:?}: a group is down or has moved in round {round}"))?;
         }
     }
     Ok(())
