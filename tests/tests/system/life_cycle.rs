@@ -63,7 +63,10 @@ fn live_through_all_steps(mut site: Site, max_gap: Option<Duration>) {
     });
     wait_for("a healthy pair", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status = site.bed.cluster.status("lb1").unwrap();
-        (status.cluster.members.len() == 2 && status.health.state == "healthy")
+        // The test causes a failover after each step.
+        let is_healthy = status.health.state == "healthy"
+            || status.warnings.iter().all(|warning| warning.code == "repeated_failovers");
+        (status.cluster.members.len() == 2 && is_healthy)
             .then_some(())
             .ok_or(format!("{:?}", status.warnings))
     })
