@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 
 from budgets import check_ci_budget, check_release_budget
-from execution import Executor
+from execution import Executor, treat_sigterm_as_interrupt
 from jobs import Job, group_into_jobs
 from matching import Test, assign_tests, check_programs, names_program
 from programs import Program, Target, build, find_targets
@@ -65,9 +65,9 @@ def run(arguments: argparse.Namespace, executor: Executor, jobs: list[Job]) -> l
     targets = find_targets()
     errors = check_programs(table, targets)
     is_release = arguments.mode == "release"
-    # The rotation depends on the tests of all programs.
-    if not is_release:
-        targets = [target for target in targets if any(names_program(row, table, target.name) for row in rows)]
+    # The rotation depends on the tests of all suites.
+    built_rows = [row for row in table if row.period] if is_release else rows
+    targets = [target for target in targets if any(names_program(row, table, target.name) for row in built_rows)]
     if arguments.mode == "ci" and not arguments.list:
         early_rows = [row for row in rows if row.command and "early" in row.flags]
         jobs += group_into_jobs([Test(row, None, row.command) for row in early_rows])
@@ -85,7 +85,7 @@ def run(arguments: argparse.Namespace, executor: Executor, jobs: list[Job]) -> l
         return [*errors, "no test is selected"]
     if is_release:
         errors += check_release_budget(tests)
-        print_release_plan(tests, selected, arguments.seed)
+        print_release_plan(table, tests, selected, arguments.seed)
     if arguments.list:
         print_tests(selected)
     if arguments.list or is_release and errors:
@@ -102,6 +102,7 @@ def main() -> int:
     os.chdir(Path(__file__).resolve().parents[2])
     # Cargo would look for the job server of make.
     os.environ.pop("MAKEFLAGS", None)
+    treat_sigterm_as_interrupt()
     arguments = parse_arguments()
     LOG_DIRECTORY.mkdir(parents=True, exist_ok=True)
     logs = Path(mkdtemp(prefix=time.strftime("%Y%m%d-%H%M-"), dir=LOG_DIRECTORY))

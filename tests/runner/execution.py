@@ -1,6 +1,8 @@
 """Runs a job after preparing what it needs."""
 
+import atexit
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -15,6 +17,11 @@ from programs import Program
 IS_ROOT: bool = os.geteuid() == 0
 # Creating network namespaces requires root.
 AS_ROOT: list[str] = [] if IS_ROOT else ["sudo", "--preserve-env"]
+
+
+def treat_sigterm_as_interrupt() -> None:
+    """Lets the runner save its results and stop its jobs before it exits."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
 @dataclass
@@ -100,6 +107,8 @@ class Executor:
             process = subprocess.Popen(
                 self.prefix + command, cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
+            # Unlike Ctrl-C, a signal to the runner does not reach the process.
+            atexit.register(process.terminate)
             status: int | None = None
             while status is None:
                 time.sleep(0.1)

@@ -3,6 +3,7 @@
 from jobs import Job
 from matching import Test
 from rotation import total_seconds
+from table import Row
 
 MAX_LISTED_FAILURES: int = 20
 
@@ -13,11 +14,11 @@ def print_tests(tests: list[Test]) -> None:
         print(test.row.when, test.row.suites[0], program, test.name, sep="\t")
 
 
-def print_release_plan(tests: list[Test], selected: list[Test], seed: int) -> None:
+def print_release_plan(rows: list[Row], tests: list[Test], selected: list[Test], seed: int) -> None:
     minutes = total_seconds(selected) // 60
     rotating_count = sum(1 for test in tests if test.row.period)
     print(f"SEED={seed} selects {len(selected)} of {rotating_count} tests, for about {minutes} minutes.")
-    suites = {test.row.suites[0] for test in tests if test.row.when not in ("core", "ci")}
+    suites = {row.suites[0] for row in rows if row.when not in ("core", "ci")}
     omitted = suites - {test.row.suites[0] for test in selected}
     print("It runs nothing of these suites:", *sorted(omitted))
 

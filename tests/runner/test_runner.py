@@ -1,5 +1,10 @@
 """Tests the rules that keep the runner from losing a test or a failure."""
 
+import os
+import select
+import subprocess
+import sys
+import tempfile
 import unittest
 from pathlib import Path
 
@@ -9,6 +14,13 @@ from matching import Test, assign_tests, check_programs
 from programs import Program, Target
 from rotation import release_tests
 from table import RunnerError, parse_table
+
+RUN_ONE_ROW: str = """
+import pathlib, sys, execution, jobs, table
+execution.treat_sigterm_as_interrupt()
+executor = execution.Executor(0, pathlib.Path(sys.argv[1]), False, False)
+executor.run(jobs.Job(table.parse_row(1, sys.argv[2]), None))
+"""
 
 
 def assign(table: str) -> tuple[list[Test], list[str]]:
@@ -50,3 +62,16 @@ class RunnerTests(unittest.TestCase):
         self.assertEqual(passed_tests(["a", "b"], "test result: ok. 0 passed;", 0), set())
         self.assertEqual(passed_tests(["a", "b"], "test a ... ok\ntest b ... FAILED", 101), {"a"})
         self.assertEqual(passed_tests(["a"], "test a ... ok\ntest result: ok. 1 passed;", -6), set())
+
+    def test_job_ends_with_the_runner(self) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            fifo = f"{directory}/fifo"
+            os.mkfifo(fifo)
+            row = f"ci s - - $ sleep 1; exec sleep 60 >{fifo}"
+            command = [sys.executable, "-B", "-c", RUN_ONE_ROW, directory, row]
+            output = subprocess.DEVNULL
+            runner = subprocess.Popen(command, cwd=Path(__file__).parent, stdout=output, stderr=output)
+            with runner, open(fifo, "rb") as job_output:
+                runner.terminate()
+                closed, _, _ = select.select([job_output], [], [], 20)
+                self.assertTrue(closed, "the job is still running")
