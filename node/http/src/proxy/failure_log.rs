@@ -38,10 +38,11 @@ const ONLY_CLIENT_SECONDS: u32 = 10;
 /// `index` is the position of the service in the configuration.
 pub(super) fn render_only_client_rules(out: &mut String, index: usize) {
     let (client, changed_at) = (format!("proc.client_{index}"), format!("proc.client_changed_at_{index}"));
+    // The rules compare hashes, because `strcmp` would format two addresses as text for every request.
     let _ = write!(
         out,
-        "  http-request set-var({changed_at}) date if {{ src,strcmp({client}) -m bool }}\n  \
-         http-request set-var({client}) src\n  \
+        "  http-request set-var({changed_at}) date if {{ src,xxh64,xor({client}) -m bool }}\n  \
+         http-request set-var({client}) src,xxh64\n  \
          http-after-response set-var(txn.is_only_client) bool(1) if {{ status ge 500 }} \
          !{{ date,sub({changed_at}) -m int le {ONLY_CLIENT_SECONDS} }}\n"
     );
