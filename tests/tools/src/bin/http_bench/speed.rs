@@ -137,10 +137,14 @@ pub fn benchmark_and_compare_clients(
     seconds: usize,
 ) -> Result<()> {
     let mut rates: Vec<Vec<RateAndLatency>> = vec![Vec::new(); clients.len()];
+    let mut order: Vec<usize> = (0..clients.len()).collect();
     for _ in 0..rounds {
-        for ((who, client), rates) in clients.iter().zip(&mut rates) {
-            rates.push(load(client, seconds).context((*who).to_owned())?);
+        for &index in &order {
+            let (who, client) = &clients[index];
+            rates[index].push(load(client, seconds).context((*who).to_owned())?);
         }
+        // No client may gain from always being first or last.
+        order.reverse();
     }
     for ((who, _), own) in clients.iter().zip(&rates) {
         let ratios = own.iter().zip(&rates[1]).map(|(own, beside)| (own.0 / beside.0, own.1 / beside.1));
