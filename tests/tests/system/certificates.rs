@@ -439,11 +439,11 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
             .with_group(standard::web_group(lab))
             .with_service(with_tolerant_health_checks(silent(lab, "first", "be1", "")))
             .with_service(silent(lab, "second", "be2", ""))
-            .with_service(with_tolerant_health_checks(silent(lab, "kept", "be1", "dead_backend = \"keep\"")))
+            .with_service(silent(lab, "kept", "be2", "dead_backend = \"keep\""))
     };
     let (bed, authority) =
         http_service::start_cluster(&["first.example", "second.example", "kept.example"], prepare, document);
-    for (service, server) in [("first", "be1"), ("second", "be2"), ("kept", "be1")] {
+    for (service, server) in [("first", "be1"), ("second", "be2"), ("kept", "be2")] {
         bed.cluster.wait_for_backend_health(service, server, "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         https_probe(|| curl(&bed, vip(0), &format!("https://{service}.example/"), &[])).wait_until_served();
     }
@@ -468,13 +468,15 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
     .unwrap();
     let also_disabled = hold("first.example");
 
-    for service in ["first/be1", "kept/be1"] {
-        bed.cluster.cli_expect_success("lb1", &["backend", "disable", service]).unwrap();
-    }
+    bed.cluster.cli_expect_success("lb1", &["backend", "disable", "first/be1"]).unwrap();
     let took =
         ends(&disabled, CLUSTER_STATE_WAIT_TIMEOUT).max(ends(&also_disabled, CLUSTER_STATE_WAIT_TIMEOUT));
     println!("backend disabled: request ended after {took:?}");
     bed.host("be2").set_link_up(SERVICE_SEGMENT, false).unwrap();
     println!("backend down: request ended after {:?}", ends(&dead, CLUSTER_STATE_WAIT_TIMEOUT));
+    bed.cluster.wait_for_backend_health("kept", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert!(!kept.has_ended());
+    // The rule `keep` does not apply to a disabled backend.
+    bed.cluster.cli_expect_success("lb1", &["backend", "disable", "kept/be2"]).unwrap();
+    ends(&kept, CLUSTER_STATE_WAIT_TIMEOUT);
 }
