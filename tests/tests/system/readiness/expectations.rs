@@ -21,6 +21,8 @@ use super::matrix::{DeadlineStrictness, Fault, Location, Scenario};
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(5);
 /// The recovery deadline for faults of the routing daemon and of the owner hook.
 const SLOW_RECOVERY_DEADLINE: Duration = Duration::from_secs(15);
+/// A program that hangs looks like a slow one. Its check starts within 1.1 s, and times out three times after 2 s.
+const HUNG_PROGRAM_DEADLINE: Duration = Duration::from_secs(8);
 const FAULT_REPORT_DEADLINE: Duration = Duration::from_secs(10);
 const MAX_OWNER_CHANGES: u64 = 2;
 /// The service counts as recovered once no client request has failed for this long. This is longer
@@ -111,8 +113,11 @@ fn expect_requests_to_succeed(
     deadlines: DeadlineStrictness,
     final_owner: Option<&str>,
 ) -> Result<String, String> {
-    let is_slow = scenario.fault.is_in_routing_daemon() || scenario.fault.is_in_owner_hook();
-    let deadline = if is_slow { SLOW_RECOVERY_DEADLINE } else { RECOVERY_DEADLINE };
+    let deadline = match scenario.fault {
+        Fault::ProgramHung => HUNG_PROGRAM_DEADLINE,
+        fault if fault.is_in_routing_daemon() || fault.is_in_owner_hook() => SLOW_RECOVERY_DEADLINE,
+        _ => RECOVERY_DEADLINE,
+    };
     let (watch_at_least, limit) = match deadlines {
         DeadlineStrictness::Strict => (deadline, deadline),
         DeadlineStrictness::Generous => (MIN_ERROR_FREE_TIME, deadline + CLUSTER_STATE_WAIT_TIMEOUT),
