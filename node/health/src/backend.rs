@@ -55,6 +55,8 @@ pub struct CheckResultStreak {
     pub consecutive_failures: u32,
     /// Whether any check has failed since this node began checking the backend.
     pub has_ever_failed: bool,
+    /// While the checks get no TCP connection, the time at which the first connection became overdue.
+    pub connection_overdue_since: Option<Instant>,
 }
 
 /// The check state of one backend. It is kept when the check settings change.
@@ -117,6 +119,11 @@ impl CheckedBackend {
         self.keeps_connections_if_reachable()
             && self.status.health != Health::Unknown
             && !self.is_host_silent()
+    }
+
+    pub(super) fn set_connection_overdue(&mut self, is_overdue: bool) {
+        let since = &mut self.result_streak.connection_overdue_since;
+        *since = is_overdue.then(|| since.unwrap_or_else(Instant::now));
     }
 
     fn track_refusals(&mut self, result: &CheckResult) {
@@ -267,9 +274,13 @@ impl CheckedBackend {
                     consecutive_passes: 0,
                     consecutive_failures: self.result_streak.consecutive_failures.saturating_add(1),
                     has_ever_failed: true,
+                    ..self.result_streak
                 };
             }
             Outcome::Inconclusive => {}
+        }
+        if outcome != Outcome::Failed || took < self.check_timeout {
+            self.set_connection_overdue(false);
         }
         // Report every change of the health state. This node took the initial state from the
         // cluster, so also report the first result that confirms that state.

@@ -5,10 +5,11 @@
 //! port. ARP is only the second choice, because clouds and some switches respond for dead hosts.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_proto::domain::{CheckType, HealthCheck};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::probe::CheckResult;
 use crate::schedule::{DeduplicatedCheck, Probe};
@@ -66,9 +67,9 @@ impl<'a> CheckedHost<'a> {
     }
 
     /// Runs `check`. If it [fails early](DeduplicatedCheck::fails_early), a dead host ends it after
-    /// about half of its interval.
-    pub(crate) async fn run_check(&self, check: &DeduplicatedCheck) -> CheckResult {
-        let probe = self.probe.check(check);
+    /// about half of its interval. `connected` is notified when the backend accepts a TCP connection.
+    pub(crate) async fn run_check(&self, check: &DeduplicatedCheck, connected: Arc<Notify>) -> CheckResult {
+        let probe = self.probe.check_and_notify(check, connected);
         if !check.fails_early {
             return probe.await;
         }

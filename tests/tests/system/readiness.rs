@@ -132,6 +132,34 @@ fn flapping_or_partly_unreachable_backend_causes_no_failover() {
 }
 
 #[test]
+fn backends_that_fall_silent_for_both_balancers_cause_no_failover() {
+    let scenario = Scenario {
+        layout: Layout::Witness,
+        mode: Mode::Nat,
+        family: Family::Ipv4,
+        fault: Fault::BackendPathDrops,
+        fault_location: Location::Both,
+    };
+    let site = ReadinessFixture::start(scenario, DeadlineStrictness::Generous);
+    let cluster = &site.test_bed.cluster;
+    let epoch = || cluster.status("wit").unwrap().group(GROUP_NAME).unwrap().epoch;
+    let before = epoch();
+    for silence_ms in [2500, 3500, 4500, 5500] {
+        for backend in ["bi1", "bi2"] {
+            cluster.lab.block_switch_port(backend, INSIDE_SEGMENT).unwrap();
+        }
+        sleep(Duration::from_millis(silence_ms));
+        for backend in ["bi1", "bi2"] {
+            cluster.lab.unblock_switch_port(backend, INSIDE_SEGMENT).unwrap();
+        }
+        // The balancers become ready at different times, which must not move the group either.
+        sleep(Duration::from_secs(8));
+        assert_eq!(epoch(), before, "{}", cluster.cli_expect_success("wit", &["events"]).unwrap().stdout);
+    }
+    site.vip_probe().wait_until_served();
+}
+
+#[test]
 fn anycast_route_is_withdrawn_only_while_all_backends_are_down() {
     // With `fall = 10`, marking a backend down takes 2 s. A stall of the test machine therefore
     // neither marks the last backend down nor moves the VIP group.

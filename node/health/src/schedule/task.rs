@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use komainu_proto::domain::CheckType;
 use komainu_system::lock;
 use rand::Rng;
 use rand::rngs::StdRng;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::{
@@ -19,6 +20,9 @@ use crate::backend::CheckedBackend;
 use crate::host::CheckedHost;
 use crate::local_delay::LocalDelay;
 use crate::probe::{CheckResult, Outcome, OverloadSign};
+
+/// A connection is overdue once the kernel has repeated its SYN in vain, which it does after 1 s.
+const CONNECTION_OVERDUE_AFTER: Duration = Duration::from_millis(1200);
 
 /// Runs one check repeatedly. The task can be aborted at any await, because it counts and reports
 /// each result without awaiting.
@@ -71,7 +75,7 @@ pub(super) async fn run_check_task(
         let began = Instant::now();
         let current_check = local_delay.extend_timeout(&check);
         let result = {
-            let mut probe = pin!(host.run_check(&current_check));
+            let mut probe = pin!(subscribers.run_check(&host, &current_check));
             let quick_result = local_delay.wait_at_most(WAIT_BEFORE_RELEASING_CHECK_PERMIT, &mut probe).await;
             drop(permit);
             match quick_result {
@@ -125,6 +129,33 @@ pub(super) async fn run_check_task(
 }
 
 impl CheckSubscribers {
+    /// Runs `check`. An overdue connection is recorded at once, because the timeout may be much longer.
+    async fn run_check(&self, host: &CheckedHost<'_>, check: &DeduplicatedCheck) -> CheckResult {
+        let settings = &check.check_settings;
+        let uses_tcp = settings.kind.is_answered() && settings.kind != CheckType::Dns;
+        let connected = Arc::new(Notify::new());
+        let mut probe = pin!(host.run_check(check, connected.clone()));
+        tokio::select! {
+            biased;
+            result = &mut probe => result,
+            () = self.watch_connection(&connected), if uses_tcp && settings.timeout_exceeds_interval() => probe.await,
+        }
+    }
+
+    async fn watch_connection(&self, connected: &Notify) {
+        if tokio::time::timeout(CONNECTION_OVERDUE_AFTER, connected.notified()).await.is_err() {
+            self.set_connection_overdue(true);
+            connected.notified().await;
+        }
+        self.set_connection_overdue(false);
+    }
+
+    fn set_connection_overdue(&self, is_overdue: bool) {
+        for backend in lock(&self.backends).values() {
+            lock(backend).set_connection_overdue(is_overdue);
+        }
+    }
+
     fn any(&self, condition: fn(&CheckedBackend) -> bool) -> bool {
         lock(&self.backends).values().any(|backend| condition(&lock(backend)))
     }

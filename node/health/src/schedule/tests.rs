@@ -17,6 +17,8 @@ struct ScriptedProbe {
     inconclusive_backends: Mutex<Vec<BackendId>>,
     /// The duration of each check.
     check_duration: Mutex<Duration>,
+    /// Whether the backends leave TCP connections unanswered.
+    drops_connections: AtomicBool,
     check_times: Mutex<Vec<(BackendId, Instant)>>,
     checks_in_flight: AtomicUsize,
     peak_checks_in_flight: AtomicUsize,
@@ -31,6 +33,17 @@ impl Drop for InFlightCountGuard<'_> {
 }
 
 impl Probe for ScriptedProbe {
+    fn check_and_notify<'a>(
+        &'a self,
+        check: &'a DeduplicatedCheck,
+        connected: Arc<Notify>,
+    ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
+        if !self.drops_connections.load(Ordering::SeqCst) {
+            connected.notify_one();
+        }
+        self.check(check)
+    }
+
     fn check<'a>(
         &'a self,
         check: &'a DeduplicatedCheck,
@@ -117,6 +130,31 @@ async fn new_backend_is_up_before_one_check_interval_has_passed() {
     reports.sort();
     assert_eq!(reports, [(1, Health::Up), (2, Health::Up)]);
     assert_eq!(fixture.checker.status(BackendId(1)).unwrap().reason, "fine");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unanswered_connection_is_overdue_but_a_slow_response_is_not() {
+    let fixture = Fixture::new();
+    fixture.set_failing_backends(&[1]);
+    *lock(&fixture.probe.check_duration) = Duration::from_secs(2);
+    fixture.probe.drops_connections.store(true, Ordering::SeqCst);
+    fixture
+        .checker
+        .set_targets(vec![CheckTarget { check_settings: HealthCheck::default(), ..check_target(1) }]);
+    let overdue_since = || fixture.checker.result_streak(BackendId(1)).unwrap().connection_overdue_since;
+    sleep_ms(1100).await;
+    assert_eq!(overdue_since(), None, "one SYN may be lost");
+    sleep_ms(200).await;
+    let first = overdue_since();
+    assert!(first.is_some());
+    sleep_ms(5000).await;
+    assert_eq!(overdue_since(), first);
+    fixture.probe.drops_connections.store(false, Ordering::SeqCst);
+    sleep_ms(2000).await;
+    for _ in 0..40 {
+        sleep_ms(100).await;
+        assert_eq!(overdue_since(), None);
+    }
 }
 
 #[tokio::test(start_paused = true)]

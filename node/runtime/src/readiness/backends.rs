@@ -4,7 +4,9 @@
 //! flaps, one node sees it first. The results "reachable" and "unreachable" therefore both need
 //! [`MIN_CONSECUTIVE_CHECK_RESULTS`] equal checks in a row. They span more than a check interval, so
 //! every other node has seen the same event at least once by then, and none appears to be clearly
-//! better.
+//! better. If timeouts delay the checks, a connection that stays overdue for such a span has the same effect.
+
+use std::time::Duration;
 
 use komainu_cluster::ClusterView;
 use komainu_health::schedule::{CheckResultStreak, HealthChecker};
@@ -92,17 +94,30 @@ fn passes_after_failure(check: &HealthCheck) -> u32 {
     MIN_CONSECUTIVE_CHECK_RESULTS + intervals_per_timeout.saturating_sub(1)
 }
 
+/// Returns whether a backend has failed for so long that every other node would have noticed a shared fault.
+fn keeps_failing(streak: CheckResultStreak, check: &HealthCheck) -> bool {
+    let needed_failures = check.fall.max(MIN_CONSECUTIVE_CHECK_RESULTS);
+    if streak.consecutive_failures >= needed_failures {
+        return true;
+    }
+    // A long timeout is meant for a slow backend. It must not keep a group on a node that is cut off.
+    let interval = Duration::from_millis(check.interval_ms.into());
+    let needed_silence = interval * (needed_failures - 2) + interval / 2;
+    streak.consecutive_failures > 0
+        && streak.connection_overdue_since.is_some_and(|since| since.elapsed() >= needed_silence)
+}
+
 fn reachability_from_check_streaks(
     streaks: impl Iterator<Item = CheckResultStreak>,
     check: &HealthCheck,
 ) -> BackendReachability {
     let mut path = None;
     for streak in streaks {
-        if streak.consecutive_passes >= if streak.has_ever_failed { passes_after_failure(check) } else { 1 } {
+        let needed_passes = if streak.has_ever_failed { passes_after_failure(check) } else { 1 };
+        if streak.consecutive_passes >= needed_passes && streak.connection_overdue_since.is_none() {
             return BackendReachability::Reachable;
         }
-        let is_broken = streak.consecutive_failures >= check.fall.max(MIN_CONSECUTIVE_CHECK_RESULTS)
-            && path != Some(BackendReachability::Uncertain);
+        let is_broken = keeps_failing(streak, check) && path != Some(BackendReachability::Uncertain);
         path =
             Some(if is_broken { BackendReachability::Unreachable } else { BackendReachability::Uncertain });
     }
@@ -120,6 +135,27 @@ mod tests {
             consecutive_passes: trailing('+'),
             consecutive_failures: trailing('-'),
             has_ever_failed: results.contains('-'),
+            connection_overdue_since: None,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overdue_connection_makes_a_backend_uncertain_and_then_unreachable() {
+        for (results, fall, silence_ms, expected) in [
+            ("+-", 3, 1400, Uncertain),
+            ("+-", 3, 1500, Unreachable),
+            ("+-", 1, 1400, Uncertain),
+            ("+-", 5, 3400, Uncertain),
+            ("+-", 5, 3500, Unreachable),
+            ("+++", 3, 0, Uncertain),
+            ("+++", 3, 5000, Uncertain),
+        ] {
+            let check = HealthCheck { fall, ..HealthCheck::default() };
+            let mut streak = parse_check_result_streak(results);
+            streak.connection_overdue_since = Some(tokio::time::Instant::now());
+            tokio::time::advance(Duration::from_millis(silence_ms)).await;
+            let found = reachability_from_check_streaks(std::iter::once(streak), &check);
+            assert_eq!(found, expected, "{results}, fall {fall}, silence {silence_ms}");
         }
     }
 
