@@ -194,14 +194,25 @@ pub fn start_backend(lab: &Lab) -> Result<Process> {
 
 /// Measures requests on keep-alive connections.
 pub fn measure_keep_alive(client: &Client<'_>, seconds: usize) -> Result<RateAndLatency> {
+    let text = run_load_generator(client.host, &mut wrk_command(client, seconds))?;
+    parse_wrk_output(client, &text)
+}
+
+/// Returns the command that sends requests on keep-alive connections.
+pub fn wrk_command(client: &Client<'_>, seconds: usize) -> Command {
     let mut wrk = Command::new("wrk");
     wrk.args(["-t1", "-c", CONCURRENT_CONNECTIONS, "-d", &format!("{seconds}s"), "--latency"]);
-    let text = run_load_generator(client.host, wrk.args(client.command_arguments()))?;
+    wrk.args(client.command_arguments());
+    wrk
+}
+
+/// Returns the result of [`wrk_command`], or an error if the client got unexpected responses.
+pub fn parse_wrk_output(client: &Client<'_>, text: &str) -> Result<RateAndLatency> {
     let must_fail = client.request_headers.iter().any(|line| line.starts_with(FAILURE_HEADER));
     ensure!(text.contains("Non-2xx") == must_fail, "wrk: {text}");
-    let latency = word_after_label(&text, "50%").and_then(parse_duration_ms);
-    let rate = word_after_label(&text, "Requests/sec:").and_then(|v| v.parse().ok());
-    rate.zip(latency).with_context(|| text.clone())
+    let latency = word_after_label(text, "50%").and_then(parse_duration_ms);
+    let rate = word_after_label(text, "Requests/sec:").and_then(|v| v.parse().ok());
+    rate.zip(latency).with_context(|| text.to_owned())
 }
 
 /// Measures requests with a new connection for each.
