@@ -337,6 +337,8 @@ impl Admin for AdminService {
         request: Request<ClientBlockRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let caller = self.authorize(&request, "ClientBlock")?;
+        // The cache may still lack the addresses of a node that has just started.
+        self.context.node_addresses.query(&self.context.cluster).await;
         self.propose_change(client_blocks::block_change(&self.context, request.into_inner())?, &caller).await
     }
 
