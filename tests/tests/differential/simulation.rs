@@ -575,7 +575,8 @@ impl Simulation {
             .is_some_and(|b| b.flags & !abi::BACKEND_EXCLUDED != 3);
         *facts = FlowStateForFrame {
             mode_and_direction: Some((service.mode, true)),
-            is_tracked: trace.is_tracked && cell.is_some(),
+            // The trace of a blocked client ends before the lookup, but replies still find its flow.
+            is_tracked: (trace.is_tracked || service.blocks_client(client.ip())) && cell.is_some(),
             only_updates_last_seen: steady,
             must_be_tracked: service.tracks_all_flows || slot.has_backend_changed(),
             has_dead_backend: gone
