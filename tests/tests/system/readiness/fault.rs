@@ -15,6 +15,16 @@ use super::fixture::{
 };
 use super::matrix::Fault;
 
+/// The PID of a stopped proxy. Dropping it resumes the proxy, which could otherwise not exit with its daemon.
+pub struct HungProxy(i32);
+
+impl Drop for HungProxy {
+    fn drop(&mut self) {
+        // The daemon may have killed the proxy already.
+        let _ = kill(Pid::from_raw(self.0), Signal::SIGCONT);
+    }
+}
+
 impl ReadinessFixture {
     pub fn inject_fault(&mut self, fault: Fault, node: &str) {
         let cluster = &self.test_bed.cluster;
@@ -42,7 +52,11 @@ impl ReadinessFixture {
                 write_script(&self.host_file_path(node, "sbin/haproxy"), "#!/bin/sh\nexit 1\n");
                 self.signal_proxies(node, Signal::SIGKILL);
             }
-            Fault::ProxyHung => self.signal_proxies(node, Signal::SIGSTOP),
+            Fault::ProxyHung => {
+                let pids = proxy_pids(&self.test_bed, node);
+                self.hung_proxies.extend(pids.into_iter().map(HungProxy));
+                self.signal_proxies(node, Signal::SIGSTOP);
+            }
             Fault::ProgramDead => _ = self.tracked_programs[node].sigkill(),
             Fault::ProgramHung => self.tracked_programs[node].signal(Signal::SIGSTOP),
             Fault::RoutingDead => _ = self.bird_processes[node].sigkill(),

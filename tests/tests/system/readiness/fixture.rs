@@ -33,6 +33,7 @@ use komainu_tests::http_service::proxy_pids;
 use komainu_tests::vip_probe::VipProbe;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, bird, with_data_path};
 
+use super::fault::HungProxy;
 use super::hooks::RecordingHooks;
 use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Mode, Scenario};
 use crate::floating_ip::programs::{WILDCARD_ADDRESSES, start_nginx};
@@ -58,6 +59,7 @@ pub const REAL_HAPROXY_WRAPPER_SCRIPT: &str = "#!/bin/sh\nexec /usr/sbin/haproxy
 pub struct ReadinessFixture {
     /// This field comes first, so that the threads resume before their daemons are stopped.
     pub stopped_engine_threads: BTreeMap<String, StoppedEngineThread>,
+    pub hung_proxies: Vec<HungProxy>,
     pub bird_processes: BTreeMap<String, Process>,
     /// nginx on each balancer, in mode [`Mode::Local`].
     pub tracked_programs: BTreeMap<String, Process>,
@@ -187,6 +189,7 @@ impl ReadinessFixture {
         let _vip_servers = INSIDE_BACKEND_NAMES.into_iter().map(serve_vip).collect();
         let mut site = ReadinessFixture {
             stopped_engine_threads: BTreeMap::new(),
+            hung_proxies: Vec::new(),
             bird_processes: BTreeMap::new(),
             tracked_programs: BTreeMap::new(),
             _vip_servers,
