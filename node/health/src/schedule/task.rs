@@ -21,7 +21,7 @@ use crate::host::CheckedHost;
 use crate::local_delay::LocalDelay;
 use crate::probe::{CheckResult, Outcome, OverloadSign};
 
-/// A connection is overdue once the kernel has repeated its SYN in vain, which it does after 1 s.
+/// A connection is overdue if its second SYN gets no response either. The kernel sends that SYN after 1 s.
 const CONNECTION_OVERDUE_AFTER: Duration = Duration::from_millis(1200);
 
 /// Runs one check repeatedly. The task can be aborted at any await, because it counts and reports

@@ -102,6 +102,7 @@ fn keeps_failing(streak: CheckResultStreak, check: &HealthCheck) -> bool {
     }
     // A long timeout is meant for a slow backend. It must not keep a group on a node that is cut off.
     let interval = Duration::from_millis(check.interval_ms.into());
+    // This time ends halfway between the last two failures that a short timeout would give.
     let needed_silence = interval * (needed_failures - 2) + interval / 2;
     streak.consecutive_failures > 0
         && streak.connection_overdue_since.is_some_and(|since| since.elapsed() >= needed_silence)
