@@ -1,7 +1,7 @@
 //! Helpers for testing services in mode `http`: certificates, simple backends, and curl as the
 //! client.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -90,36 +90,46 @@ pub fn start_cluster_with_machine_usage(
         wait_for_proxy_up(&bed, node, 1);
     }
     let services = wanted.services();
-    let active_backup = services.iter().filter(|service| service.extra_toml.contains("active_backup"));
-    let active_backup: Vec<&str> = active_backup.map(|service| service.name.as_str()).collect();
-    wait_for_enabled_backends(&bed, &active_backup);
+    wait_for_enabled_backends(&bed, services);
     let proxied = services.iter().find(|service| matches!(service.mode, "http" | "tcp")).unwrap();
     wait_until_owner_proxies_locally(&bed, &proxied.name, proxied.address.ip());
     (bed, authority)
 }
 
 /// Waits until the proxies on both balancers have enabled all backends. This happens shortly after
-/// `status` shows the backends as up. The services named in `active_backup` need only one enabled
-/// backend.
-pub fn wait_for_enabled_backends(bed: &TestBed, active_backup: &[&str]) {
+/// `status` shows the backends as up. The spare backends of `services` may stay disabled.
+pub fn wait_for_enabled_backends(bed: &TestBed, services: &[Service]) {
     for node in ["lb1", "lb2"] {
         wait_for(&format!("the proxy on {node} to enable its backends"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let text = server_statistics(&control_socket(bed, node)?).map_err(|e| e.to_string())?;
-            // Each backend's service, and whether the backend is enabled.
-            let backends: Vec<(&str, bool)> = text
-                .lines()
-                .filter_map(|line| {
-                    let columns: Vec<&str> = line.strip_prefix("service:")?.split(',').collect();
-                    Some((columns[0], !columns.get(HAPROXY_STAT_STATUS_COLUMN)?.starts_with("MAINT")))
-                })
-                .collect();
-            let is_complete = backends.iter().all(|&(service, is_enabled)| {
-                is_enabled || (active_backup.contains(&service) && backends.contains(&(service, true)))
+            let is_complete = count_disabled_backends(&text).into_iter().all(|(name, disabled)| {
+                let service = services.iter().find(|service| service.name == name);
+                disabled <= service.map_or(0, count_spare_backends)
             });
             if text.starts_with("# pxname") && is_complete { Ok(()) } else { Err(text.clone()) }
         })
         .unwrap();
     }
+}
+
+/// Returns the number of disabled backends of each service that has any.
+fn count_disabled_backends(statistics: &str) -> BTreeMap<&str, usize> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for line in statistics.lines().filter_map(|line| line.strip_prefix("service:")) {
+        let columns: Vec<&str> = line.split(',').collect();
+        if columns.get(HAPROXY_STAT_STATUS_COLUMN).is_some_and(|status| status.starts_with("MAINT")) {
+            *counts.entry(columns[0]).or_default() += 1;
+        }
+    }
+    counts
+}
+
+/// Returns the number of backends that get no clients while all backends are up.
+fn count_spare_backends(service: &Service) -> usize {
+    if service.extra_toml.contains("active_backup") {
+        return service.backends.len() - 1;
+    }
+    service.extra_toml.matches("backup = true").count()
 }
 
 fn server_statistics(socket: &Path) -> io::Result<String> {
