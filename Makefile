@@ -5,6 +5,8 @@ SHELL := /bin/bash
 # Creating the lab's network namespaces requires root. For other users, the tests and the demo run
 # through sudo.
 ifneq ($(shell id -u),0)
+  # sudo gets the user's PATH, which on Debian lacks programs such as nft and haproxy.
+  export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
   AS_ROOT := sudo --preserve-env=PATH,HOME,RUST_LOG,CI
   export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER := sudo --preserve-env
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER := sudo --preserve-env

@@ -15,8 +15,8 @@ from jobs import Job, passed_tests
 from programs import Program
 
 IS_ROOT: bool = os.geteuid() == 0
-# Creating network namespaces requires root.
-AS_ROOT: list[str] = [] if IS_ROOT else ["sudo", "--preserve-env"]
+# Creating network namespaces requires root. sudo replaces PATH unless that variable is named.
+AS_ROOT: list[str] = [] if IS_ROOT else ["sudo", "--preserve-env", "--preserve-env=PATH"]
 
 
 def treat_sigterm_as_interrupt() -> None:
