@@ -34,8 +34,11 @@ module.exports = async ({ alice: page }) => {
     await open(page, "Apply");
     await open(page, "Confirm");
     await page.getByText(/^Revision \d+ is confirmed/).waitFor();
+    // The overview shows only as many services as fit on one screen.
+    await page.goto(URL1 + "/services");
     const links = await page.locator(`a[href^="/service?service=${id}"]`).evaluateAll((all) => all.map((a) => a.href));
     check(new Set(links).size === count, `the template ${id} creates ${count} services`);
   }
+  await page.goto(URL1);
   await picture(page, "applications-overview", { fullPage: true });
 };

@@ -117,7 +117,7 @@ async function uploadPfx(page) {
   await page.click("#do");
   await page.getByText("not in use").first().waitFor();
   await press(page, "Overview");
-  await page.waitForSelector("#c-shop");
+  await page.locator('main a[href="/certificates"]', { hasText: /Certificates\s*1/ }).waitFor();
   check(!(await page.locator("main").innerText()).includes("in use"), "the overview does not call an unused certificate used");
 }
 
