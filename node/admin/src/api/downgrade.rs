@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::context::Context;
 use super::query::query_node;
+use super::status::elections::view_after_election;
 
 /// Releases up to replication format 9 reject a node file that lists more interfaces.
 const MAX_FURTHER_INTERFACES_IN_FORMAT_9: usize = 7;
@@ -35,7 +36,7 @@ pub async fn check_cluster(context: &Context, format: u32) -> Result<DowngradeCh
             )));
         }
     };
-    let view = context.cluster.current_cluster_view();
+    let view = view_after_election(&context.cluster).await;
     let mut result = DowngradeCheckResponse::default();
     if view.leader.is_none() {
         result.unchecked.push("the cluster has no leader, so this node may not know all members".to_owned());

@@ -12,6 +12,7 @@ use tonic::Status;
 
 use super::context::Context;
 use super::query::query_node;
+use super::status::elections::view_after_election;
 use crate::secret_rotation::Rotation;
 
 /// How long a node may take for one step, which includes a write to its disk.
@@ -24,7 +25,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn rotate(context: Context, request: SecretRotateRequest) -> Result<SecretRotateResponse, Status> {
     let SecretRotateRequest { skip_unreachable, replace_ca } = request;
     context.encryption_key("this node has no cluster secret")?;
-    let view = context.cluster.current_cluster_view();
+    let view = view_after_election(&context.cluster).await;
     if view.leader.is_none() {
         return Err(Status::failed_precondition(
             "the cluster has no leader, so this node may not know all members; see `komainu status`",

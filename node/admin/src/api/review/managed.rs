@@ -20,6 +20,7 @@ use super::{
     proxy_reload, size_limits,
 };
 use crate::api::context::Context;
+use crate::api::status::elections::view_after_election;
 use crate::api::status::warnings::conditions_within;
 use crate::api::{errors, manager_status, password_masking, roles, token_masking};
 use crate::audit::AUDIT_LOG_TARGET;
@@ -65,7 +66,7 @@ pub async fn get(
 
 /// Returns this node's warnings about the services of a group.
 async fn service_warnings(context: &Context, group: &GroupState) -> Vec<komainu_proto::admin::Warning> {
-    let view = context.cluster.current_cluster_view();
+    let view = view_after_election(&context.cluster).await;
     let mut warnings = conditions_within(context, &view, manager_status::QUERY_TIMEOUT).await;
     warnings
         .retain(|warning| view.state.service_named(&warning.subject).is_some_and(|s| s.group == group.id));

@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`response`], `multi_vip_status`, `drains` | Build the response to `Status`. |
+//! | [`response`], `multi_vip_status`, `drains`, `elections` | Build the response to `Status`. |
 //! | [`warnings`], `maintenance` | List the conditions of this node and of the cluster. |
 //! | [`ownership`], [`no_backend`] | Find the groups without an owner and the services without a backend. |
 //! | [`node`], [`backend_machines`], `flows` | Report on nodes, backend machines and connections. |
@@ -13,6 +13,7 @@
 pub mod backend_machines;
 mod colocated_balancers;
 mod drains;
+pub(super) mod elections;
 pub(super) mod failures;
 pub(super) mod flows;
 pub(crate) mod maintenance;

@@ -26,6 +26,7 @@ use komainu_view::{build, health};
 
 use super::colocated_balancers;
 use super::drains::{is_drain_awaiting_proxies, sticky_clients};
+use super::elections::view_after_election;
 use super::multi_vip_status;
 use super::ownership::{effective_owner, lease_remaining_ms_if_known};
 use super::redundancy::describe_obstacle;
@@ -93,7 +94,7 @@ impl NodeCounters {
 /// Returns the status of the cluster as this node sees it. With `local_only`, no other node is
 /// queried.
 pub async fn build_status(context: &Context, local_only: bool) -> StatusResponse {
-    let view = context.cluster.current_cluster_view();
+    let view = view_after_election(&context.cluster).await;
     let query_peers = async {
         if local_only { Vec::new() } else { warnings::query_peer_warnings(&context.cluster, &view).await }
     };

@@ -336,4 +336,4 @@ fn alert_delivery_failure_warnings(view: &ClusterView) -> impl Iterator<Item = W
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -57,7 +57,7 @@ fn apply(view: &mut ClusterView, toml: &str, confirm_within_ms: Option<u64>) {
 }
 
 /// Returns the view of `n1`, which leads two balancers and a witness, and owns the only group.
-fn healthy_view() -> ClusterView {
+pub(crate) fn healthy_view() -> ClusterView {
     let redundancy = MemberRedundancy {
         if_crashed: None,
         if_stopped: None,
