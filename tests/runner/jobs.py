@@ -7,6 +7,10 @@ from matching import Test
 from programs import Program
 from table import Row
 
+FAILURE_SUMMARY: re.Pattern[str] = re.compile(
+    r"\nfailures:\n(?P<failed>(?: {4}\S+\n)+)\ntest result: FAILED\. (?P<passed>\d+) passed;"
+)
+
 
 @dataclass
 class Job:
@@ -42,6 +46,12 @@ def passed_tests(names: list[str], output: str, status: int | None) -> set[str]:
     """Returns the tests that a program has reported as passed. The status is None after an interruption."""
     if status == 0 and f"test result: ok. {len(names)} passed;" in output:
         return set(names)
+    # The output of a serial test separates its name from its result, so prefer the summary.
+    summary = FAILURE_SUMMARY.search(output)
+    if summary:
+        others = set(names).difference(summary["failed"].split())
+        if len(others) == int(summary["passed"]) < len(names):
+            return others
     reported = re.findall(r"^test (\S+) \.\.\. ok$", output, re.MULTILINE)
     passed = set(names).intersection(reported)
     # If a program fails although no test does, any of its tests may be the cause.

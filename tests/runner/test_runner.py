@@ -63,6 +63,11 @@ class RunnerTests(unittest.TestCase):
         self.assertEqual(passed_tests(["a", "b"], "test a ... ok\ntest b ... FAILED", 101), {"a"})
         self.assertEqual(passed_tests(["a"], "test a ... ok\ntest result: ok. 1 passed;", -6), set())
 
+    def test_serial_test_passes_beside_a_failed_one(self) -> None:
+        output = "test a ... text\nok\ntest b ... text\nFAILED\n\nfailures:\n    b\n\ntest result: FAILED. 1 passed; 1 failed;"
+        self.assertEqual(passed_tests(["a", "b"], output, 101), {"a"})
+        self.assertEqual(passed_tests(["a", "b", "not_run"], output, 101), set())
+
     def test_job_ends_with_the_runner(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
             fifo = f"{directory}/fifo"
