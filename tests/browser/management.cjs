@@ -117,7 +117,8 @@ async function uploadPfx(page) {
   await page.click("#do");
   await page.getByText("not in use").first().waitFor();
   await press(page, "Overview");
-  await page.locator('main a[href="/certificates"]', { hasText: /Certificates\s*1/ }).waitFor();
+  const count = await page.locator('.tiles a[href="/certificates"] strong').innerText();
+  check(count === "1", "the overview counts the new certificate");
   check(!(await page.locator("main").innerText()).includes("in use"), "the overview does not call an unused certificate used");
 }
 
