@@ -6,9 +6,9 @@
 //! runs on, and issues certificates only for validated host names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine as _;
@@ -19,13 +19,11 @@ use rcgen::{CertificateSigningRequestParams, SanType, SerialNumber};
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use crate::kit::{Backend, Behaviour, Client, Connection, Message, Reply, Request, tls};
 use crate::pki::CertificateAuthority;
 
 /// Port on which the ACME server listens.
@@ -62,7 +60,7 @@ struct AcmeServerSharedState {
     /// Base URL of the server.
     url: String,
     ca: CertificateAuthority,
-    tls: Arc<ServerConfig>,
+    _backend: Backend,
     state: Mutex<ServerState>,
 }
 
@@ -97,12 +95,6 @@ struct Challenge {
     error_detail: String,
 }
 
-struct HttpRequest {
-    method: String,
-    path: String,
-    body: Vec<u8>,
-}
-
 /// An HTTP response: status code, headers and body.
 type HttpReply = (u16, Vec<(&'static str, String)>, String);
 
@@ -116,36 +108,27 @@ fn decode_base64(text: &Value) -> Option<Vec<u8>> {
 }
 
 impl AcmeServer {
-    /// Starts the server on `host`. The certificates that it issues are valid for `lifetime`.
+    /// Starts the server on `host`. It runs until its last clone is dropped. The certificates that it
+    /// issues are valid for `lifetime`.
     pub fn start(host: &Host, lifetime: Duration) -> AcmeServer {
         let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), ACME_SERVER_PORT);
         let authority = CertificateAuthority::new("acme authority");
         let own = authority.issue("acme server", &at.ip().to_string());
-        let chain = vec![CertificateDer::from_pem_slice(own.cert.as_bytes()).unwrap()];
-        let key = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls =
-            ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let tls = Arc::new(tls.with_no_client_auth().with_single_cert(chain, key).unwrap());
-        let locked_state =
-            Mutex::new(ServerState { certificate_lifetime: lifetime, ..ServerState::default() });
-        let (host, url) = (host.clone(), format!("https://{at}"));
-        let listener = host.run_in_namespace(|| TcpListener::bind(at)).unwrap();
-        let server = AcmeServer(Arc::new(AcmeServerSharedState {
-            host,
-            url,
-            ca: authority,
-            tls,
-            state: locked_state,
-        }));
-        let serving = server.clone();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let server = serving.clone();
-                std::thread::spawn(move || server.serve(stream));
+        let state = Mutex::new(ServerState { certificate_lifetime: lifetime, ..ServerState::default() });
+        AcmeServer(Arc::new_cyclic(|shared: &Weak<AcmeServerSharedState>| {
+            let shared = shared.clone();
+            let behaviour = Behaviour::tcp(move |connection| {
+                shared.upgrade().map_or(Ok(()), |shared| AcmeServer(shared).serve(connection))
+            });
+            let backend = host.run_in_namespace(|| Backend::start(at, behaviour.over_tls(tls::server(&own))));
+            AcmeServerSharedState {
+                host: host.clone(),
+                url: format!("https://{at}"),
+                ca: authority,
+                _backend: backend.unwrap(),
+                state,
             }
-        });
-        server
+        }))
     }
 
     /// Returns the URL of the ACME directory.
@@ -216,23 +199,16 @@ impl AcmeServer {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn serve(&self, stream: TcpStream) {
+    fn serve(&self, connection: &mut Connection) -> std::io::Result<()> {
         if self.lock_state().behaviour == AcmeBehaviour::ClosesConnections {
-            return;
+            return Ok(());
         }
-        let _ = stream.set_read_timeout(Some(Duration::from_secs(10)));
-        let mut stream = StreamOwned::new(ServerConnection::new(self.0.tls.clone()).unwrap(), stream);
-        let Some(request) = read_http_request(&mut stream) else { return };
-        let (status, mut headers, body) = self.handle_request(&request);
-        headers.push(("Replay-Nonce", self.issue_nonce()));
-        let mut answer =
-            format!("HTTP/1.1 {status} Status\r\nConnection: close\r\nContent-Length: {}\r\n", body.len());
+        let (status, headers, body) = self.handle_request(&connection.read_request()?);
+        let mut reply = Reply::status(status).header(&format!("Replay-Nonce: {}", self.issue_nonce()));
         for (name, value) in headers {
-            answer += &format!("{name}: {value}\r\n");
+            reply = reply.header(&format!("{name}: {value}"));
         }
-        let _ = stream.write_all(format!("{answer}\r\n{body}").as_bytes());
-        stream.conn.send_close_notify();
-        let _ = stream.flush();
+        reply.body(&body).send(connection).map(drop)
     }
 
     fn issue_nonce(&self) -> String {
@@ -241,10 +217,10 @@ impl AcmeServer {
         nonce
     }
 
-    fn handle_request(&self, request: &HttpRequest) -> HttpReply {
+    fn handle_request(&self, request: &Message) -> HttpReply {
         let url = &self.0.url;
-        let parts: Vec<&str> = request.path.trim_matches('/').split('/').collect();
-        match (request.method.as_str(), parts[0]) {
+        let parts: Vec<&str> = request.path().trim_matches('/').split('/').collect();
+        match (request.method(), parts[0]) {
             ("GET", "directory") => {
                 let at = |what: &str| format!("{url}/{what}");
                 let directory = json!({
@@ -274,7 +250,7 @@ impl AcmeServer {
 
     /// Verifies a signed request and returns the signing account and the payload (RFC 8555 §6.2 to
     /// 6.5).
-    fn verify_request(&self, request: &HttpRequest) -> Result<(usize, Value), HttpReply> {
+    fn verify_request(&self, request: &Message) -> Result<(usize, Value), HttpReply> {
         let wrong = |why: &str| acme_error_response(400, "malformed", why);
         let jws: Value =
             serde_json::from_slice(&request.body).map_err(|_| wrong("the request body is not valid JSON"))?;
@@ -282,7 +258,7 @@ impl AcmeServer {
             decode_base64(&jws["protected"]).ok_or_else(|| wrong("the protected header is missing"))?;
         let protected: Value = serde_json::from_slice(&protected)
             .map_err(|_| wrong("the protected header is not valid JSON"))?;
-        if protected["alg"] != "ES256" || protected["url"] != format!("{}{}", self.0.url, request.path) {
+        if protected["alg"] != "ES256" || protected["url"] != format!("{}{}", self.0.url, request.path()) {
             return Err(wrong("the protected header has the wrong algorithm or URL"));
         }
         let mut locked_state = self.lock_state();
@@ -299,7 +275,7 @@ impl AcmeServer {
                     acme_error_response(400, "accountDoesNotExist", "there is no such account")
                 })?
             }
-            None if request.path == "/account" => {
+            None if request.path() == "/account" => {
                 let (x, y) = (decode_base64(&protected["jwk"]["x"]), decode_base64(&protected["jwk"]["y"]));
                 let (x, y) = x.zip(y).ok_or_else(|| wrong("the request has no account key"))?;
                 (locked_state.account_keys.len(), [&[4][..], &x, &y].concat())
@@ -529,32 +505,11 @@ impl AcmeServer {
     }
 }
 
-fn read_http_request(stream: &mut impl Read) -> Option<HttpRequest> {
-    let mut reader = BufReader::new(stream);
-    let mut line = String::new();
-    reader.read_line(&mut line).ok()?;
-    let mut words = line.split_whitespace().map(str::to_owned);
-    let (method, path) = (words.next()?, words.next()?);
-    let mut len = 0;
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line).ok()?;
-        match line.trim().to_ascii_lowercase().split_once(':') {
-            Some(("content-length", value)) => len = value.trim().parse().ok()?,
-            Some(_) => {}
-            None => break,
-        }
-    }
-    let mut body = vec![0; len];
-    reader.read_exact(&mut body).ok()?;
-    Some(HttpRequest { method, path, body })
-}
-
 /// Connects to `at`, and tries again while nothing responds. A refused connection fails at once.
-fn connect_for_challenge(at: SocketAddr) -> std::io::Result<TcpStream> {
+fn connect_for_challenge(at: SocketAddr) -> std::io::Result<Connection> {
     let deadline = Instant::now() + CHALLENGE_CONNECT_PERIOD;
     loop {
-        match TcpStream::connect_timeout(&at, CHALLENGE_TIMEOUT) {
+        match Client::new(at).timeout(CHALLENGE_TIMEOUT).connect() {
             Err(error)
                 if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable)
                     && Instant::now() < deadline => {}
@@ -566,16 +521,13 @@ fn connect_for_challenge(at: SocketAddr) -> std::io::Result<TcpStream> {
 /// Fetches the challenge response and returns its body if the status is 200.
 fn fetch_challenge_response(at: SocketAddr, record: &Challenge) -> Result<String, String> {
     let failed = |error: std::io::Error| format!("fetching from {at}: {error}");
-    let mut stream = connect_for_challenge(at).map_err(failed)?;
-    stream.set_read_timeout(Some(CHALLENGE_TIMEOUT)).map_err(failed)?;
-    let path = format!("/.well-known/acme-challenge/{}", record.token);
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", record.host);
-    stream.write_all(request.as_bytes()).map_err(failed)?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).map_err(failed)?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("the response is not valid HTTP")?;
-    let status = head.split_whitespace().nth(1).unwrap_or_default();
-    if status == "200" { Ok(body.to_owned()) } else { Err(format!("{at} answers with status {status}")) }
+    let mut connection = connect_for_challenge(at).map_err(failed)?;
+    let request = Request::get(&format!("/.well-known/acme-challenge/{}", record.token)).host(&record.host);
+    let response = request.header("Connection: close").send_on(&mut connection).map_err(failed)?;
+    match response.status() {
+        200 => Ok(response.text()),
+        status => Err(format!("{at} answers with status {status}")),
+    }
 }
 
 fn random_bytes() -> [u8; 32] {

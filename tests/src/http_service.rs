@@ -1,25 +1,22 @@
-//! Helpers for testing services in mode `http`: certificates, simple backends, and curl as the
-//! client.
+//! Helpers for testing services in mode `http`: certificates, HAProxy's processes, and curl as
+//! the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
+use crate::kit::{Behaviour, Client, Reply, Request, tls};
 use crate::pki::CertificateAuthority;
 use crate::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
 
@@ -68,8 +65,7 @@ pub fn start_cluster_with_machine_usage(
 ) -> (TestBed, CertificateAuthority) {
     let mut bed = TestBed::new_stopped(machine, StandardTopology::default());
     prepare(&mut bed);
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let wanted = document(&bed.cluster.lab);
     let refused = bed.cluster.try_apply_config("lb1", &wanted.to_toml()).unwrap();
     assert!(refused.stderr.contains("komainu certificate add"), "{refused:?}");
@@ -224,13 +220,13 @@ impl PendingRequest {
     ) -> PendingRequest {
         let count = || seen.load(std::sync::atomic::Ordering::SeqCst);
         let before = count();
-        let mut held = KeepAliveConnection::open(bed, authority, host);
+        let mut held = https_client(bed, authority, host).connect().unwrap();
         let thread = std::thread::spawn(move || {
-            held.tls_stream.sock.set_read_timeout(None).unwrap();
+            held.socket().set_read_timeout(None).unwrap();
             // Use POST so that the proxy does not retry the request on another backend.
-            let _ = write!(held.tls_stream, "POST / HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n");
+            let _ = held.send(&Request::new("POST", "/").host(host).body("").encode());
             // The read returns when the proxy sends an error response or closes the connection.
-            let _ = held.tls_stream.read(&mut [0; 100]);
+            let _ = held.read(&mut [0; 100]);
         });
         let got = || {
             if count() > before { Ok(()) } else { Err("the backend has not received the request".to_owned()) }
@@ -278,100 +274,15 @@ pub fn wait_until_proxies_are_replaced(bed: &TestBed, old: &BTreeSet<i32>) {
     .unwrap();
 }
 
-/// Starts a backend that responds to each request with the request line and headers that it
+/// Starts a backend on `be1` that responds to each request with the request line and headers that it
 /// received.
-pub fn start_header_echo_backend(host: &Host) -> SocketAddr {
-    start_http_backend(host, HEADER_ECHO_PORT, |head| Some(head.to_owned()))
+pub fn start_header_echo_backend(bed: &TestBed) {
+    bed.serve("be1", HEADER_ECHO_PORT, Behaviour::http(|request| Reply::ok(&request.head)));
 }
 
-/// Starts an HTTP backend that calls `answer` with the head of each request. The result becomes the
-/// response body, or the whole response if the result starts with `HTTP/`. If `answer` returns
-/// `None`, the backend closes the connection.
-pub fn start_http_backend(
-    host: &Host,
-    port: u16,
-    answer: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
-) -> SocketAddr {
-    let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), port);
-    let listener = host.run_in_namespace(|| TcpListener::bind(at)).unwrap();
-    let answer = Arc::new(answer);
-    std::thread::spawn(move || {
-        for stream in listener.incoming().map_while(Result::ok) {
-            let answer = answer.clone();
-            std::thread::spawn(move || {
-                let mut head = String::new();
-                let mut reader = BufReader::new(stream.try_clone().unwrap());
-                while reader.read_line(&mut head).is_ok_and(|len| len > 2) {}
-                // A TCP health check sends no request.
-                if head.is_empty() {
-                    return;
-                }
-                // Read the request body. Closing a socket with unread data would reset the
-                // connection and lose the response.
-                let length = |line: &str| {
-                    line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok()
-                };
-                let _ =
-                    io::copy(&mut reader.take(head.lines().find_map(length).unwrap_or(0)), &mut io::sink());
-                let Some(text) = answer(&head) else { return };
-                if text.starts_with("HTTP/") {
-                    let _ = write!(&stream, "{text}");
-                    return;
-                }
-                let len = text.len();
-                let _ = write!(
-                    &stream,
-                    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len}\r\n\r\n{text}"
-                );
-            });
-        }
-    });
-    at
-}
-
-/// Creates a TLS client connection for `host`, whose certificate must chain to `authority`.
-pub fn tls_client(authority: &CertificateAuthority, host: &str) -> ClientConnection {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.certificate_pem().as_bytes()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.unwrap().with_root_certificates(roots).with_no_client_auth();
-    ClientConnection::new(Arc::new(config), ServerName::try_from(host.to_owned()).unwrap()).unwrap()
-}
-
-/// A client's keep-alive HTTPS connection.
-pub struct KeepAliveConnection {
-    host: &'static str,
-    tls_stream: StreamOwned<ClientConnection, TcpStream>,
-}
-
-impl KeepAliveConnection {
-    /// Connects to the VIP with the server name `host`, whose certificate must chain to
-    /// `authority`.
-    pub fn open(bed: &TestBed, authority: &CertificateAuthority, host: &'static str) -> KeepAliveConnection {
-        let tls = tls_client(authority, host);
-        let at = SocketAddr::new(vip(0), 443);
-        let stream =
-            bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-        KeepAliveConnection { host, tls_stream: StreamOwned::new(tls, stream) }
-    }
-
-    /// Sends another request and returns the status line of the response.
-    ///
-    /// # Errors
-    /// Fails if the connection has been closed.
-    pub fn send_request(&mut self) -> io::Result<String> {
-        write!(self.tls_stream, "HEAD / HTTP/1.1\r\nHost: {}\r\n\r\n", self.host)?;
-        let mut reader = BufReader::new(&mut self.tls_stream);
-        let mut first = String::new();
-        reader.read_line(&mut first)?;
-        let mut line = String::new();
-        while reader.read_line(&mut line)? > 2 {
-            line.clear();
-        }
-        Ok(first.trim_end().to_owned())
-    }
+/// Returns a client for port 443 of the IPv4 VIP. It expects a certificate for `host` from `authority`.
+pub fn https_client(bed: &TestBed, authority: &CertificateAuthority, host: &str) -> Client {
+    bed.vip_client(443).tls(&tls::trusting(&authority.certificate_pem()), host)
 }
 
 /// Runs curl on `client` for `url`, with the URL's host resolved to `at`. Returns curl's output,

@@ -1,7 +1,6 @@
 //! An HTTPS client with keep-alive connections, for testing whether they survive a change of owner.
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,11 +10,10 @@ use std::time::{Duration, Instant};
 use komainu_lab::Host;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::traffic::pattern;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::ClientConfig;
 
 use crate::http_service::CA_FILE;
+use crate::kit::{Client, Connection, Message, Request, tls};
 use crate::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, vip};
 
 /// Size in bytes of each response on a long-lived connection.
@@ -27,16 +25,12 @@ const DOWNLOAD_CHUNK_PAUSE: Duration = Duration::from_millis(2);
 
 /// Returns a TLS client configuration that trusts only the CA certificate in the file `ca`.
 pub fn tls_config_with_ca(ca: &Path) -> Arc<ClientConfig> {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    Arc::new(config.with_root_certificates(roots).with_no_client_auth())
+    tls::trusting(&std::fs::read_to_string(ca).unwrap())
 }
 
 /// A keep-alive HTTPS connection.
 pub struct HttpsConnection {
-    stream: StreamOwned<ClientConnection, TcpStream>,
+    connection: Connection,
     host: String,
 }
 
@@ -45,14 +39,10 @@ impl HttpsConnection {
     /// to each step separately.
     ///
     /// # Errors
-    /// Fails if the connection is refused or times out, or if TLS cannot be set up.
+    /// Fails if the connection is refused or times out.
     pub fn open(host: &str, config: &Arc<ClientConfig>, timeout: Duration) -> io::Result<HttpsConnection> {
-        let stream = TcpStream::connect_timeout(&SocketAddr::new(vip(0), 443), timeout)?;
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_nodelay(true)?;
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let client = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
-        Ok(HttpsConnection { stream: StreamOwned::new(client, stream), host: host.to_owned() })
+        let connection = Client::new((vip(0), 443).into()).timeout(timeout).tls(config, host).connect()?;
+        Ok(HttpsConnection { connection, host: host.to_owned() })
     }
 
     /// Requests `length` bytes of the test pattern and verifies each byte. `keep_going` receives
@@ -61,38 +51,25 @@ impl HttpsConnection {
     /// # Errors
     /// Fails if the connection breaks or the response is not the expected one.
     pub fn get_and_verify(&mut self, length: u64, mut keep_going: impl FnMut(u64) -> bool) -> io::Result<()> {
-        write!(self.stream, "GET /bytes/{length} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host)?;
-        let (mut head, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
-        let body = loop {
-            let len = self.read(&mut buffer)?;
-            head.extend_from_slice(&buffer[..len]);
-            if let Some(end) = head.windows(4).position(|w| w == b"\r\n\r\n") {
-                break head.split_off(end + 4);
-            }
-        };
+        self.connection.send(&Request::get(&format!("/bytes/{length}")).host(&self.host).encode())?;
+        let response = Message::read_head(&mut self.connection)?;
         let wrong = |what: String| Err(io::Error::new(io::ErrorKind::InvalidData, what));
-        if !head.starts_with(b"HTTP/1.1 200") {
-            return wrong(String::from_utf8_lossy(&head).into_owned());
+        if response.status() != 200 {
+            return wrong(response.head);
         }
-        let (mut done, mut new) = (0, body.len());
-        buffer[..new].copy_from_slice(&body);
-        loop {
+        let mut buffer = vec![0; 64 << 10];
+        let mut done = 0;
+        while done < length && keep_going(done) {
+            let new = self.connection.read(&mut buffer)?;
+            if new == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
             if let Some(at) = pattern::find_mismatch(done, &buffer[..new]) {
                 return wrong(format!("byte {at} does not match the test pattern"));
             }
             done += new as u64;
-            if done >= length || !keep_going(done) {
-                return Ok(());
-            }
-            new = self.read(&mut buffer)?;
         }
-    }
-
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.stream.read(buffer)? {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            len => Ok(len),
-        }
+        Ok(())
     }
 }
 

@@ -17,6 +17,7 @@ pub mod http_service;
 pub mod https;
 pub mod iproute;
 pub mod keepalived;
+pub mod kit;
 pub mod machine;
 pub mod nftables;
 pub mod node_setup;
@@ -34,6 +35,7 @@ pub mod websocket;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
@@ -50,6 +52,7 @@ use komainu_lab::vip_monitor::{VipClaimLog, VipMonitor};
 use komainu_lab::{Host, Lab};
 use komainu_packet::lane::DataPathKind;
 
+use self::kit::{Backend, Behaviour, Client};
 pub use self::test_scheduler::{TestCpuDemand, TestRunPermit};
 use self::vip_probe::VipProbe;
 
@@ -132,6 +135,8 @@ pub struct TestBed {
     pub cluster: Cluster,
     /// The backend servers, by host name.
     pub backends: BTreeMap<String, Server>,
+    /// The backends that the test has started with [`TestBed::serve`].
+    own_backends: Mutex<Vec<Arc<Backend>>>,
     _run_permit: TestRunPermit,
 }
 
@@ -165,8 +170,19 @@ impl TestBed {
             _capture: capture,
             cluster,
             backends: servers,
+            own_backends: Mutex::default(),
             _run_permit: run_permit,
         }
+    }
+
+    /// Like [`Self::new_stopped`], but with long leases, so that a stall of the test machine causes no
+    /// failover.
+    pub fn with_long_leases(topology: StandardTopology) -> TestBed {
+        let bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
+        for node in bed.cluster.node_names() {
+            bed.cluster.append_node_config(&node, LONG_LEASE_AND_ELECTION_TOML).unwrap();
+        }
+        bed
     }
 
     /// Creates a test bed, starts the nodes, applies `document`, and waits until the group has an
@@ -184,13 +200,19 @@ impl TestBed {
     /// Starts all nodes, applies `document`, and waits until the group has an owner and every
     /// backend is up. Returns the owner's name.
     pub fn form_cluster(&mut self, document: impl FnOnce(&Lab) -> ClusterConfigBuilder) -> String {
-        self.cluster.start_all().unwrap();
-        self.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        self.start_nodes();
         let document = document(&self.cluster.lab);
         self.cluster.apply_config("lb1", &document).unwrap();
         let owner = self.wait_for_owner();
         self.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         owner
+    }
+
+    /// Starts all nodes, and waits until they have formed a cluster.
+    #[track_caller]
+    pub fn start_nodes(&mut self) {
+        self.cluster.start_all().unwrap();
+        self.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 
     /// Starts the default test bed: [`standard_web_cluster_config`] on the standard topology.
@@ -206,6 +228,27 @@ impl TestBed {
     /// Returns the client host on the service network.
     pub fn client(&self) -> &Host {
         self.host("client")
+    }
+
+    /// Returns a client on the client host for `port` of the IPv4 VIP.
+    pub fn vip_client(&self, port: u16) -> Client {
+        Client::new((vip(0), port).into()).on(self.client())
+    }
+
+    /// Starts a backend on the IPv4 address that `host` has on the service network. The backend runs
+    /// as long as the test bed.
+    pub fn serve(&self, host: &str, port: u16, behaviour: Behaviour) -> Arc<Backend> {
+        self.serve_at(host, (self.host(host).ipv4_address(SERVICE_SEGMENT), port).into(), behaviour)
+    }
+
+    /// Like [`Self::serve`], on any address of `host`.
+    pub fn serve_at(&self, host: &str, address: SocketAddr, behaviour: Behaviour) -> Arc<Backend> {
+        let backend = self.host(host).run_in_namespace(|| Backend::start(address, behaviour));
+        let backend =
+            backend.unwrap_or_else(|error| panic!("failed to listen on {address} of {host}: {error}"));
+        let backend = Arc::new(backend);
+        self.own_backends.lock().unwrap().push(backend.clone());
+        backend
     }
 
     /// Waits until all running nodes report the same owner of the group, and returns its name.
@@ -308,6 +351,11 @@ impl Drop for TestBed {
             wire.assert_one_owner();
         }
     }
+}
+
+/// Returns the standard topology with `count` backends on the service network.
+pub fn topology_with_backends(count: u8) -> StandardTopology {
+    StandardTopology { service_segment_backend_count: count, ..StandardTopology::default() }
 }
 
 /// Returns the first VIP of an address family: 0 is IPv4, 1 is IPv6.

@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 use aya::EbpfLoader;
 use aya::maps::PerCpuArray;
 use aya::programs::tc::{SchedClassifier, TcAttachType, qdisc_add_clsact};
+use komainu_lab::Host;
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, addr};
 use komainu_lab::{Lab, StandardTopology};
 use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, FlowFilter, SharedPacketDataPath};
 use komainu_packet::plan::{ForwardingPlan, Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID};
+use komainu_tests::kit::{Backend, Behaviour};
 
 static SKB_LAYOUT_PROBE_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/linear.o"));
 
@@ -273,18 +275,11 @@ fn partial_checksums_are_correct_after_completion() {
         [Mode::Nat, Mode::NatTransparent].into_iter().flat_map(|mode| [(mode, 0), (mode, 1)])
     {
         let (host, at) = backend_listen_address(mode, family);
-        let server = start_echo_server(
-            fixture
-                .lab
-                .host(host)
-                .run_in_namespace(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode))))
-                .unwrap(),
-        );
+        let _server =
+            start_echo_server(fixture.lab.host(host), (at, port_for_mode(TCP_BASE_PORT, mode)).into());
         let (mut stream, mut answer) = (fixture.connect(mode, family), [0]);
         stream.write_all(&[7]).and_then(|()| stream.read_exact(&mut answer)).unwrap();
         drop(stream);
-        fixture.connect(mode, family).write_all(&[ECHO_SERVER_STOP_BYTE]).unwrap();
-        server.join().unwrap();
 
         let server = fixture
             .lab
@@ -310,26 +305,16 @@ fn partial_checksums_are_correct_after_completion() {
     }
 }
 
-/// Starts a one-byte echo server that runs until a client sends [`ECHO_SERVER_STOP_BYTE`].
-fn start_echo_server(listener: TcpListener) -> std::thread::JoinHandle<()> {
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let mut stream = stream.unwrap();
-            stream.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
-            let mut byte = [0];
-            match stream.read(&mut byte) {
-                Ok(1) if byte == [ECHO_SERVER_STOP_BYTE] => return,
-                Ok(1) => stream.write_all(&byte).unwrap(),
-                // The connection was a probe and sent no data.
-                _ => {}
-            }
-            // Wait for the client to close the connection first.
-            let _ = stream.read(&mut byte);
-        }
-    })
+/// Starts a server that echoes one byte, and then waits for the client to close the connection first.
+fn start_echo_server(host: &Host, address: SocketAddr) -> Backend {
+    let echo = Behaviour::tcp(|connection| {
+        let mut byte = [0];
+        connection.read_exact(&mut byte)?;
+        connection.write_all(&byte)?;
+        connection.read_until_closed().map(drop)
+    });
+    host.run_in_namespace(|| Backend::start(address, echo)).unwrap()
 }
-
-const ECHO_SERVER_STOP_BYTE: u8 = 0xff;
 
 /// The eBPF program must create flows itself. When user space created them, each full NAT
 /// connection sent four frames to user space.
@@ -347,12 +332,8 @@ fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) 
     };
     for family in 0..2 {
         let (host, at) = backend_listen_address(Mode::Nat, family);
-        let listener = fixture
-            .lab
-            .host(host)
-            .run_in_namespace(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, Mode::Nat))))
-            .unwrap();
-        let server = start_echo_server(listener);
+        let _server =
+            start_echo_server(fixture.lab.host(host), (at, port_for_mode(TCP_BASE_PORT, Mode::Nat)).into());
         let exchange = |byte: u8| {
             let mut stream = fixture.connect(Mode::Nat, family);
             stream.write_all(&[byte]).unwrap();
@@ -388,8 +369,6 @@ fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) 
             let flow = flow.unwrap_or_else(|| panic!("no flow is listed for {client}"));
             assert!(ports.insert(flow.snat), "SNAT address {:?} was allocated twice", flow.snat);
         }
-        exchange(ECHO_SERVER_STOP_BYTE);
-        server.join().unwrap();
     }
     // All flows must expire by their idle timeout.
     let start = Instant::now();

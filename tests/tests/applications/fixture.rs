@@ -2,15 +2,15 @@
 
 use std::fmt::Debug;
 use std::fs;
-use std::io::{self, BufRead, BufReader, Write};
-use std::net::{IpAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
+use komainu_lab::cluster::wait_for;
 use komainu_lab::process::Process;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::kit::{Behaviour, Message, Reply};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
 
@@ -48,8 +48,7 @@ impl Site {
         }
         let mut site = Site { bed: TestBed::new_stopped(TestCpuDemand::Shared, topology) };
         fs::create_dir(site.data_dir()).unwrap();
-        site.bed.cluster.start_all().unwrap();
-        site.bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        site.bed.start_nodes();
 
         let ca = CertificateAuthority::new("Test CA");
         site.write_file("ca.pem", &ca.certificate_pem());
@@ -97,12 +96,16 @@ impl Site {
     /// Starts a web server on port 8080. Its response has the host's name in the first line, and then
     /// the head of the request in lower case.
     pub(crate) fn start_echo_backend(&self, host: &'static str) {
-        let listener = self.bed.host(host).run_in_namespace(|| TcpListener::bind("0.0.0.0:8080")).unwrap();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                std::thread::spawn(move || echo_request(host, &stream));
-            }
-        });
+        let echo = move |request: &Message| {
+            let lines: Vec<&str> = request.head.lines().take_while(|line| !line.is_empty()).collect();
+            let reply = Reply::ok(&format!("{host}\n{}\n", lines.join("\n").to_lowercase()));
+            // Closing with an unread request body would reset the connection.
+            reply.then(|connection| {
+                connection.socket().shutdown(Shutdown::Write)?;
+                connection.read_until_closed().map(drop)
+            })
+        };
+        self.bed.serve_at(host, ([0, 0, 0, 0], 8080).into(), Behaviour::http(echo));
     }
 
     /// Runs a command on `host` for at most a minute, and returns its standard output.
@@ -211,16 +214,4 @@ pub(crate) fn require_equal<T: PartialEq + Debug>(actual: T, expected: T) -> Res
 
 fn file_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/applications/files").join(name)
-}
-
-fn echo_request(host: &str, mut stream: &TcpStream) -> io::Result<()> {
-    let lines = BufReader::new(stream).lines().map_while(Result::ok);
-    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-    let body = format!("{host}\n{}\n", head.join("\n").to_lowercase());
-    let length = body.len();
-    let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
-    stream.write_all(response.as_bytes())?;
-    // Closing with an unread request body would reset the connection.
-    stream.shutdown(std::net::Shutdown::Write)?;
-    io::copy(&mut stream, &mut io::sink()).map(drop)
 }

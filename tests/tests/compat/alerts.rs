@@ -1,12 +1,11 @@
 //! Active alerts during a rolling upgrade.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::StandardTopology;
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 use serde_json::Value;
@@ -24,27 +23,13 @@ const ALERT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 fn start_webhook_receiver(bed: &TestBed) -> Receiver<Value> {
     let (sender, alerts) = mpsc::channel();
     for node in ["lb1", "lb2"] {
-        let (sender, listener) = (
-            sender.clone(),
-            bed.host(node).run_in_namespace(|| TcpListener::bind(("127.0.0.1", WEBHOOK_PORT)).unwrap()),
-        );
-        std::thread::spawn(move || {
-            for mut stream in listener.incoming().flatten() {
-                let mut reader = BufReader::new(&stream);
-                let head = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-                let length = head
-                    .filter_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok())
-                    .last();
-                let body: Value =
-                    serde_json::from_reader(reader.take(length.unwrap_or(0))).unwrap_or_default();
-                let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
-                body["alerts"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .for_each(|alert| _ = sender.send(alert.clone()));
-            }
+        let sender = sender.clone();
+        let webhook = Behaviour::http(move |request| {
+            let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
+            body["alerts"].as_array().into_iter().flatten().for_each(|alert| _ = sender.send(alert.clone()));
+            Reply::ok("")
         });
+        bed.serve_at(node, ([127, 0, 0, 1], WEBHOOK_PORT).into(), webhook);
     }
     alerts
 }

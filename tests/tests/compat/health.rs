@@ -1,13 +1,12 @@
 //! Tests health checks during an upgrade from the release of format 7, which accepted slow regular
 //! expressions and knew no busy backends.
 
-use std::io::{Read, Write};
-use std::net::TcpListener;
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::StandardTopology;
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 use super::upgrade::release_binary;
@@ -21,13 +20,7 @@ const SLOW_PATTERN_TIMEOUT: Duration = Duration::from_secs(120);
 #[ignore = "needs release 0.6.0"]
 fn stored_slow_pattern_keeps_working_and_busy_backends_wait_for_the_last_node() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-    let listener =
-        bed.host("be1").run_in_namespace(|| TcpListener::bind(("0.0.0.0", FULL_SERVER_PORT))).unwrap();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let _ = stream.read(&mut [0; 1024]).and_then(|_| stream.write_all(b"HTTP/1.1 429 Busy\r\n\r\n"));
-        }
-    });
+    bed.serve("be1", FULL_SERVER_PORT, Behaviour::always(Reply::status(429)));
     let service = |name: &str, port: u16, backend_port: u16, check: String| {
         let mut service =
             standard::standard_service(&bed.cluster.lab, name, vip(0), port, "tcp", "nat", backend_port);
@@ -47,8 +40,7 @@ fn stored_slow_pattern_keeps_working_and_busy_backends_wait_for_the_last_node() 
 
     // The old witness accepts the pattern, which the new balancers would reject.
     bed.cluster.set_node_binary("wit", Some(release_binary("7")));
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     bed.cluster.apply_config("wit", &document).unwrap();
     bed.cluster.wait_for_all_backends_up(SLOW_PATTERN_TIMEOUT).unwrap();
 

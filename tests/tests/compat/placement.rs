@@ -1,15 +1,15 @@
 //! Tests that hashed clients keep their machines in the upgrade from 0.9.0, and in the edits after it.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::iproute::ip_batch;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
-use socket2::{Domain, Socket, Type};
+use komainu_tests::kit::Client;
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 use super::upgrade::release_binary;
 
@@ -72,14 +72,8 @@ fn apply(bed: &TestBed, prefix: &str, services: &[(u16, &str, &str)]) -> String 
 }
 
 fn machine_of(client: IpAddr, port: u16) -> io::Result<String> {
-    let from = SocketAddr::new(client, 0);
-    let socket = Socket::new(Domain::for_address(from), Type::STREAM, None)?;
-    socket.bind(&from.into())?;
-    socket.connect_timeout(&SocketAddr::new(vip(client.is_ipv6().into()), port).into(), RESPONSE_TIMEOUT)?;
-    socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    let mut greeting = String::new();
-    BufReader::new(TcpStream::from(socket)).read_line(&mut greeting)?;
-    greeting.split_whitespace().next().map(str::to_owned).ok_or(io::ErrorKind::UnexpectedEof.into())
+    let target = SocketAddr::new(vip(client.is_ipv6().into()), port);
+    Ok(Client::new(target).source(client).open_session()?.greeting)
 }
 
 /// Returns the machine of each client, once all of them are served.
@@ -95,8 +89,7 @@ fn upgrade_rename_and_a_new_neighbour_move_no_client() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     add_clients(&bed);
     NODES.iter().for_each(|node| bed.cluster.set_node_binary(node, Some(release_binary("10"))));
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     apply(&bed, "old", &OLD_SERVICES);
     let placement = |bed: &TestBed| OLD_SERVICES.map(|(port, ..)| machines(bed, port));
     let before = placement(&bed);

@@ -10,8 +10,7 @@ use komainu_packet::lane::kernel::abi::{self, FlowKey, FlowTableRecord, Plain};
 use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 use komainu_packet::lane::kernel::sys;
-
-use crate::rng::Rng;
+use komainu_tests::kit::Rng;
 
 #[test]
 fn xdp_and_tc_programs_load_and_pass_frames_while_unconfigured() {
@@ -176,7 +175,7 @@ fn ebpf_hashes_match_the_engine() {
 
     let mut rng = Rng::new(1);
     for _ in 0..1000 {
-        let (a, b) = (rng.next(), rng.next());
+        let (a, b) = (rng.next_u64(), rng.next_u64());
         let (client, vip): (IpAddr, IpAddr) = if rng.one_in_n_chance(2) {
             (Ipv4Addr::from_bits(a as u32).into(), Ipv4Addr::from_bits(b as u32).into())
         } else {
@@ -185,8 +184,8 @@ fn ebpf_hashes_match_the_engine() {
                 |n: u64| Ipv6Addr::from_bits(u128::from(n | 1 << 63) << 64 | u128::from(n.rotate_left(17)));
             (wide(a).into(), wide(b).into())
         };
-        let (seed, protocol) = (rng.next() as u32, rng.choose(&[6, 17]));
-        let (client, vip) = ((client, rng.next() as u16), (vip, rng.next() as u16));
+        let (seed, protocol) = (rng.next_u64() as u32, rng.choose(&[6, 17]));
+        let (client, vip) = ((client, rng.next_u64() as u16), (vip, rng.next_u64() as u16));
         let size = 1 + rng.random_below(200_000) as u32;
         let flow = hash::hash_flow(seed, client.0, client.1, vip.0, vip.1, protocol);
         let expected = (flow, hash::hash_client(seed, client.0), hash::scale_to_range(flow, size));

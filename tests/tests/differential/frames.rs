@@ -8,10 +8,10 @@ use komainu_packet::engine::{Gso, OffloadMetadata, Port};
 use komainu_packet::lane::kernel::abi;
 use komainu_packet::plan::{ForwardingPlan, Mode, Protocol, ServicePlan};
 use komainu_packet::wire::{arp, ndp};
+use komainu_tests::kit::Rng;
 
 use crate::build::{AddressRole, FrameSpec, OTHER_MAC, TransportSpec};
 use crate::network::{DATA_PATH_PORTS, own_mac};
-use crate::rng::Rng;
 
 /// An incoming frame.
 pub struct Frame {
@@ -87,7 +87,7 @@ fn random_sequence_number(rng: &mut Rng) -> u32 {
         2 => FIRST.wrapping_add(rng.random_below(4) as u32 * 1000),
         3 => FIRST.wrapping_add(abi::MIN_UNCLEAR_DISTANCE - 1 + rng.random_below(2) as u32),
         4 => FIRST.wrapping_add(abi::MIN_FAR_DISTANCE - 1 + rng.random_below(2) as u32),
-        _ => rng.next() as u32,
+        _ => rng.next_u64() as u32,
     }
 }
 
@@ -169,7 +169,7 @@ fn backend_reply(
             let v6 = backend.address.is_ipv6();
             let to = match rng.weighted_index(&[20, 1, 1, 1]) {
                 0 => AddressRole::Client(rng.random_below(3) as u8).address(v6),
-                1 => AddressRole::Any(rng.next() as u16).address(v6),
+                1 => AddressRole::Any(rng.next_u64() as u16).address(v6),
                 2 => AddressRole::Host.address(v6),
                 _ => rng.choose(&[AddressRole::Multicast, AddressRole::Broadcast]).address(v6),
             };
@@ -270,7 +270,7 @@ fn random_balancer_address(rng: &mut Rng) -> AddressRole {
         1 => AddressRole::Snat(b, rng.byte()),
         2 => AddressRole::InsideVip,
         3 => AddressRole::Host,
-        _ => AddressRole::Any(rng.next() as u16),
+        _ => AddressRole::Any(rng.next_u64() as u16),
     }
 }
 

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use komainu_packet::lane::kernel::abi::MAX_COMPARED_BACKENDS;
 use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::plan::{BackendPlan, Mode, Protocol, Scheduler};
+use komainu_tests::kit::Rng;
 use komainu_tests::offline_data_path::{TcpSegmentFlags, TestDataPath, healthy_backend};
 
-use crate::rng::Rng;
 use crate::schedulers::{MODES, close};
 
 fn start(hook: Option<Hook>, mode: Mode, protocol: Protocol, backends: &[BackendPlan]) -> TestDataPath {

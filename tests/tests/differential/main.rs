@@ -53,7 +53,6 @@ mod least_conn;
 mod network;
 mod progress;
 mod random_services;
-mod rng;
 mod schedulers;
 mod shares;
 mod simulation;
@@ -62,8 +61,8 @@ mod slow_path_rules;
 use std::env;
 
 use komainu_packet::lane::kernel::program::Hook;
+use komainu_tests::kit::Rng;
 
-use rng::Rng;
 use simulation::Simulation;
 
 /// Default number of test frames per eBPF hook, as used by `make test`. With fewer frames, some

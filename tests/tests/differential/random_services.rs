@@ -4,9 +4,9 @@ use std::num::NonZeroU8;
 
 use komainu_packet::clients::ClientRule;
 use komainu_packet::plan::{DeadBackendPolicy, ForwardingPlan, Mode};
+use komainu_tests::kit::Rng;
 
 use crate::build::{self, AddressRole, BackendSpec, ServiceSpec};
-use crate::rng::Rng;
 
 pub fn random_service(rng: &mut Rng, id: u8) -> ServiceSpec {
     let backends = (0..rng.weighted_index(&[1, 6, 6, 6, 6])).map(|_| random_backend(rng)).collect();

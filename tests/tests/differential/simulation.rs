@@ -27,12 +27,12 @@ use komainu_packet::plan::{DeadBackendPolicy, ForwardingPlan, Mode, Protocol, Sc
 use komainu_packet::tables::{ForwardingTables, HASH_SEED, Service};
 use komainu_packet::time::BootTime;
 use komainu_packet::wire::{FrameSummary, NetworkLayer, ParsedIpHeaders, dissect};
+use komainu_tests::kit::Rng;
 
 use crate::build::{self, GROUP_IDS, INSIDE_MAC, ServiceSpec};
 use crate::frames::{self, ForwardedPacket};
 use crate::network::{DATA_PATH_PORTS, SimulatedNextHops, port_config, write_next_hops};
 use crate::random_services::{build_plan_with_client_settings, mutate_service, random_service};
-use crate::rng::Rng;
 use crate::slow_path_rules::{self, SlowPathFrameContext};
 
 /// Time limit for one growth of the flow table on a busy machine.

@@ -27,10 +27,6 @@ mod network;
 mod placement;
 mod plain;
 mod readme_site;
-// The differential tests use the remaining methods.
-#[allow(dead_code)]
-#[path = "../differential/rng.rs"]
-mod rng;
 mod run;
 mod survey;
 mod verified_return;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 use komainu_lab::Lab;
+use komainu_tests::kit::Rng;
 use nix::sys::socket::{bind, setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
@@ -20,7 +21,6 @@ use tokio::time::{Instant, sleep_until};
 use crate::clock::{Clock, sleep_ms};
 use crate::model::{Packet, PacketChoice, Quirk, Scope, Side, Site};
 use crate::network::{SERVICE_PORT, backend_mac, wire_name};
-use crate::rng::Rng;
 
 /// The buffer holds every frame of a burst while the wire waits for a CPU.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;

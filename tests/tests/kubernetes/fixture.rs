@@ -58,8 +58,7 @@ impl Site {
         site.run("plane", &script("control.sh"), &["prepare"]).unwrap();
         site.start_control_plane("etcd");
         site.start_control_plane("api");
-        site.bed.cluster.start_all().unwrap();
-        site.bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        site.bed.start_nodes();
         site.bed.cluster.try_apply_config("lb1", API_TOML).unwrap().require_success("apply").unwrap();
         retry("the API server", || site.try_kubectl("get --raw /readyz"));
         site.start_control_plane("manager");

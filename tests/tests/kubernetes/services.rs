@@ -1,9 +1,10 @@
 //! The settings of a Service, and changes of them.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use komainu_tests::kit::Client;
 use serde_json::json;
 
 use crate::fixture::{MODE_ANNOTATION, Site, VIPS_ANNOTATION, port, retry, service};
@@ -24,14 +25,8 @@ fn services_follow_their_settings() {
 
 fn wait_for_echo(site: &Site, vip: IpAddr, port: u16) {
     retry("a UDP reply", || {
-        let echo = || {
-            let socket = UdpSocket::bind(if vip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-            socket.connect((vip, port))?;
-            socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-            socket.send(b"hello")?;
-            socket.recv(&mut [0; 8])
-        };
-        site.bed.client().run_in_namespace(echo).map_err(|error| error.to_string())
+        let client = Client::new((vip, port).into()).on(site.bed.client()).timeout(Duration::from_secs(1));
+        client.query(b"hello").map_err(|error| error.to_string())
     });
 }
 

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use komainu_tests::kit::Rng;
 use komainu_tests::open_files::OpenFileReservation;
 
 use crate::action::{Action, Stage};
 use crate::cell::Cell;
 use crate::drain_status;
 use crate::operator;
-use crate::rng::Rng;
 use crate::service::{CellService, UDP_IDLE_TIME};
 use crate::site::{CHANGE_TIMEOUT, Site};
 use crate::trial::Trial;
@@ -61,7 +61,7 @@ impl Batch {
         let mut rng = Rng::new(seed);
         let services: Vec<_> =
             cells.iter().zip(0..).map(|(cell, index)| CellService::new(*cell, index)).collect();
-        let trials = services.iter().map(|service| Trial::new(*service, rng.next() as u16)).collect();
+        let trials = services.iter().map(|service| Trial::new(*service, rng.next_u64() as u16)).collect();
         let mut batch = Batch { trials, failed_cells: 0, site: Site::start(services), start };
         batch.run_clients(Trial::wait_for_change);
         batch.run_clients(|trial| trial.add_clients(None));

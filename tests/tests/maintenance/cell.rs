@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use komainu_tests::kit::Rng;
+
 use crate::action::Action;
-use crate::rng::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
@@ -172,7 +173,7 @@ pub fn valid_cells() -> Vec<Cell> {
 pub fn sample(seed: u64) -> Vec<Cell> {
     let mut rng = Rng::new(seed);
     let mut candidates = valid_cells();
-    candidates.sort_by_cached_key(|_| rng.next());
+    candidates.sort_by_cached_key(|_| rng.next_u64());
     let mut covered = BTreeSet::new();
     let mut cells = Vec::new();
     // Cells that add several combinations come first, which keeps the sample small.

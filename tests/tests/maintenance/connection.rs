@@ -1,11 +1,12 @@
 //! A client's TCP connection or UDP session, and the outcome of a request.
 
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Socket, Type};
+use komainu_tests::kit::{Client, Message};
+use socket2::Socket;
 
 use crate::action::Machine;
 use crate::backend::QUERY;
@@ -59,11 +60,11 @@ impl Connection {
         to: SocketAddr,
         timeout: Duration,
     ) -> io::Result<Connection> {
-        let is_udp = protocol == Protocol::Udp;
-        let socket = Socket::new(Domain::IPV4, if is_udp { Type::DGRAM } else { Type::STREAM }, None)?;
-        socket.bind(&SocketAddr::from((from, 0)).into())?;
-        socket.connect_timeout(&to.into(), timeout)?;
-        socket.set_read_timeout(Some(if is_udp { DATAGRAM_INTERVAL } else { timeout }))?;
+        let client = Client::new(to).source(from.into()).timeout(timeout);
+        let socket = match protocol {
+            Protocol::Tcp => Socket::from(client.tcp_socket()?),
+            Protocol::Udp => Socket::from(client.timeout(DATAGRAM_INTERVAL).udp_socket()?),
+        };
         Ok(Connection { socket: Arc::new(socket), protocol, timeout })
     }
 
@@ -112,22 +113,15 @@ impl Connection {
     pub fn send_http_request(&self, request: &str) -> io::Result<HttpResponse> {
         let mut stream = BufReader::new(&*self.socket);
         stream.get_mut().write_all(request.as_bytes())?;
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            if stream.read_line(&mut head)? == 0 {
-                return Err(ErrorKind::UnexpectedEof.into());
-            }
-        }
-        let length = header_value(&head, "content-length").map_or(0, |length| length.parse().unwrap());
-        let body = io::read_to_string(stream.take(length))?;
-        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        let outcome = match header_value(&head, "x-machine") {
+        let mut response = Message::read_head(&mut stream)?;
+        response.read_body(&mut stream)?;
+        let status = response.status();
+        let outcome = match response.header("x-machine") {
             Some(number) => Outcome::Served(Machine::ALL[number.parse::<usize>().unwrap()]),
-            None if status == 503 && body.trim() == SORRY_PAGE => Outcome::SorryPage,
+            None if status == 503 && response.text().trim() == SORRY_PAGE => Outcome::SorryPage,
             None => Outcome::OtherHttpResponse(status),
         };
-        let cookie = header_value(&head, "set-cookie").and_then(|value| value.split(';').next());
-        Ok(HttpResponse { outcome, cookie: cookie.map(str::to_owned) })
+        Ok(HttpResponse { outcome, cookie: response.cookie().map(str::to_owned) })
     }
 }
 
@@ -138,9 +132,4 @@ fn send_on_active_sessions() {
         // The next query shows whether the session has failed.
         let _ = socket.send(&[QUERY]);
     }
-}
-
-fn header_value<'a>(head: &'a str, wanted: &str) -> Option<&'a str> {
-    let mut headers = head.lines().filter_map(|line| line.split_once(": "));
-    headers.find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value)
 }

@@ -22,9 +22,6 @@ mod expectations;
 mod manual;
 mod operator;
 mod repeater;
-#[allow(dead_code, reason = "the differential tests use the remaining methods")]
-#[path = "../differential/rng.rs"]
-mod rng;
 mod service;
 mod site;
 mod trial;

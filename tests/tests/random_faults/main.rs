@@ -15,10 +15,6 @@ mod episode;
 mod injector;
 mod ledger;
 mod owners;
-// The differential tests use the remaining methods.
-#[allow(dead_code)]
-#[path = "../differential/rng.rs"]
-mod rng;
 mod schedule;
 mod store_guard;
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::chaos::ClusterType;
-
-use crate::rng::Rng;
+use komainu_tests::kit::Rng;
 
 /// Faults start within this time, in milliseconds.
 const FAULT_START_MS: Range<u64> = 0..12_000;
@@ -90,7 +89,7 @@ impl Schedule {
     /// names and ports.
     pub fn generate(cluster_type: ClusterType, seed: u64, episode: usize) -> Schedule {
         // Consecutive seeds give the same sequence, shifted by one number, so the seed is hashed first.
-        let mut rng = Rng::new(Rng::new(seed).next());
+        let mut rng = Rng::new(Rng::new(seed).next_u64());
         let nodes = &["lb1", "lb2", "wit"][..cluster_type.voter_count()];
         let faults = generate_faults(&mut rng, nodes);
         let end_ms = faults.iter().map(|(period, _)| period.end).max().unwrap();

@@ -1,9 +1,6 @@
 //! Tests how the cluster orders and renews certificates from an ACME server, which validates
 //! HTTP-01 challenges through the VIP.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
@@ -12,10 +9,8 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::acme::{AcmeBehaviour, AcmeServer, now_ms};
 use komainu_tests::http_service::curl_from_host;
-use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use komainu_tests::kit::{Connection, Request, tls};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 use serde_json::Value;
 
 const SITE_HOST_NAME: &str = "shop.example";
@@ -27,15 +22,11 @@ struct AcmeFixture {
     acme_server: AcmeServer,
 }
 
-/// A TLS client connection.
-type TlsStream = StreamOwned<ClientConnection, TcpStream>;
-
 impl AcmeFixture {
     /// Starts a cluster without certificate orders or services.
     fn new() -> AcmeFixture {
         let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         let authority = AcmeServer::start(bed.client(), NINETY_DAYS);
         authority.set_dns_record(SITE_HOST_NAME, vip(0));
         std::fs::write(bed.cluster.lab.dir().join("root.pem"), authority.root_ca_pem()).unwrap();
@@ -92,25 +83,13 @@ impl AcmeFixture {
 
     /// Connects through the VIP, trusting only the test CA. Returns the connection and the
     /// presented certificate.
-    fn connect(&self) -> Result<(TlsStream, Vec<u8>), String> {
-        let mut roots = RootCertStore::empty();
-        roots
-            .add(CertificateDer::from_pem_slice(self.acme_server.root_ca_pem().as_bytes()).unwrap())
-            .unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config =
-            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
-        let at = SocketAddr::new(vip(0), 443);
-        let stream =
-            self.test_bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT));
-        let stream = stream.map_err(|e| e.to_string())?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-        let name = ServerName::try_from(SITE_HOST_NAME).unwrap();
-        let mut tls = StreamOwned::new(ClientConnection::new(config, name).unwrap(), stream);
-        send_request(&mut tls).map_err(|e| e.to_string())?;
-        let shown = tls.conn.peer_certificates().unwrap()[0].to_vec();
-        Ok((tls, shown))
+    fn connect(&self) -> Result<(Connection, Vec<u8>), String> {
+        let config = tls::trusting(&self.acme_server.root_ca_pem());
+        let client = self.test_bed.vip_client(443).tls(&config, SITE_HOST_NAME);
+        let mut connection = client.connect().map_err(|e| e.to_string())?;
+        send_request(&mut connection).map_err(|e| e.to_string())?;
+        let shown = connection.peer_certificate().unwrap();
+        Ok((connection, shown))
     }
 
     /// Waits until the VIP presents a certificate other than `old`, and returns it.
@@ -127,20 +106,9 @@ impl AcmeFixture {
 }
 
 /// Sends one request on a keep-alive connection. Fails unless the status is 200.
-fn send_request(tls: &mut TlsStream) -> std::io::Result<()> {
-    write!(tls, "GET /bytes/10 HTTP/1.1\r\nHost: {SITE_HOST_NAME}\r\n\r\n")?;
-    let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
-    while answer.windows(4).position(|w| w == b"\r\n\r\n").is_none_or(|end| answer.len() < end + 14) {
-        let len = tls.read(&mut buffer)?;
-        if len == 0 {
-            return Err(std::io::ErrorKind::UnexpectedEof.into());
-        }
-        answer.extend_from_slice(&buffer[..len]);
-    }
-    if !answer.starts_with(b"HTTP/1.1 200") {
-        return Err(std::io::Error::other(String::from_utf8_lossy(&answer).into_owned()));
-    }
-    Ok(())
+fn send_request(connection: &mut Connection) -> std::io::Result<()> {
+    let response = Request::get("/bytes/10").host(SITE_HOST_NAME).send_on(connection)?;
+    if response.status() == 200 { Ok(()) } else { Err(std::io::Error::other(response.to_string())) }
 }
 
 #[test]
@@ -364,8 +332,7 @@ fn backup_restores_the_acme_account_and_orders() {
         site.test_bed.cluster.sigkill(&node);
         site.test_bed.cluster.wipe_data_dir(&node).unwrap();
     }
-    site.test_bed.cluster.start_all().unwrap();
-    site.test_bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    site.test_bed.start_nodes();
     let restore = [&["backup", "restore", &file, "--cluster-only"], &secret[..]].concat();
     site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
     // Restoring a backup makes several configuration changes. Wait, because `lb2` may not have

@@ -63,8 +63,7 @@ fn check_certificate_order_and_renewal(
         .append_node_config("lb2", &format!("\n[acme]\ndns_command = \"{}\"\n", command.display()))
         .unwrap();
     let (_pebble, directory) = start_pebble(&bed);
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let root = bed.cluster.lab.dir().join("root.pem").display().to_string();
     let account = ["certificate", "account", "--agree-terms", "--directory", &directory, "--root", &root];
     wait_for("the ACME account to be created", CLUSTER_STATE_WAIT_TIMEOUT, || {

@@ -3,20 +3,16 @@
 
 mod faulty_mail_server;
 
-use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
+use komainu_lab::cluster::wait_for;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::kit::{Behaviour, Reply, tls};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
 use crate::cluster::SmallDisk;
@@ -35,44 +31,15 @@ const ALERT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// receives.
 pub fn start_webhook_receiver(bed: &TestBed, authority: &CertificateAuthority) -> Receiver<Value> {
     let address = bed.client().ipv4_address(SERVICE_SEGMENT);
-    let issued = authority.issue("hook", &address.to_string());
-    let certificate = CertificateDer::from_pem_slice(issued.cert.as_bytes()).unwrap();
-    let key = PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap();
-    let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate], key)
-        .unwrap();
-    let tls = Arc::new(tls);
+    let config = tls::server(&authority.issue("hook", &address.to_string()));
     let (calls, received) = mpsc::channel();
-    let listener = bed.client().run_in_namespace(|| TcpListener::bind((address, WEBHOOK_PORT)).unwrap());
-    // The thread runs until the test process exits. It gets no connections after the lab is
-    // removed.
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let _ = stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT));
-            let mut stream = StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), stream);
-            let mut text = String::new();
-            let mut piece = [0; 4096];
-            let body = loop {
-                match stream.read(&mut piece) {
-                    Ok(length @ 1..) => text += &String::from_utf8_lossy(&piece[..length]),
-                    _ => break None,
-                }
-                let body = text.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok());
-                if body.is_some() {
-                    break body;
-                }
-            };
-            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
-            if let Some(body) = body
-                && calls.send(body).is_err()
-            {
-                return;
-            }
+    let webhook = Behaviour::http(move |request| {
+        if let Ok(body) = serde_json::from_slice(&request.body) {
+            let _ = calls.send(body);
         }
+        Reply::ok("")
     });
+    bed.serve("client", WEBHOOK_PORT, webhook.over_tls(config));
     received
 }
 
@@ -145,31 +112,23 @@ fn matching_alerts<'a>(alerts: &'a [Value], (code, about): (&str, &str)) -> Vec<
 /// Starts an SMTP server (RFC 5321) on the loopback interface of `node`. It passes each received
 /// message to `mails`.
 fn start_mail_server(bed: &TestBed, node: &str, mails: mpsc::Sender<String>) {
-    let listener = bed.host(node).run_in_namespace(|| TcpListener::bind(("127.0.0.1", SMTP_PORT)).unwrap());
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let mut lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
-            let say = |text: &str| _ = (&stream).write_all(format!("{text}\r\n").as_bytes());
-            say("220 test");
-            while let Some(line) = lines.next() {
-                match line.split(' ').next().unwrap() {
-                    "DATA" => {
-                        say("354 go on");
-                        let mail: Vec<String> = lines.by_ref().take_while(|line| line != ".").collect();
-                        say("250 taken");
-                        if mails.send(mail.join("\n")).is_err() {
-                            return;
-                        }
-                    }
-                    "QUIT" => {
-                        say("221 bye");
-                        break;
-                    }
-                    _ => say("250 ok"),
+    let server = Behaviour::tcp(move |connection| {
+        connection.send("220 test\r\n")?;
+        loop {
+            match connection.next_line()?.split(' ').next().unwrap() {
+                "DATA" => {
+                    connection.send("354 go on\r\n")?;
+                    let lines = std::iter::from_fn(|| connection.next_line().ok());
+                    let mail: Vec<String> = lines.take_while(|line| line != ".").collect();
+                    let _ = mails.send(mail.join("\n"));
+                    connection.send("250 taken\r\n")?;
                 }
+                "QUIT" => return connection.send("221 bye\r\n"),
+                _ => connection.send("250 ok\r\n")?,
             }
         }
     });
+    bed.serve_at(node, ([127, 0, 0, 1], SMTP_PORT).into(), server);
 }
 
 /// Together with [`failover_alert_is_sent_once_even_if_another_receiver_hangs`], this

@@ -64,8 +64,7 @@ fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve(
     };
     let [first, second, third, fourth] =
         ["be1", "be2", "be3", "be4"].map(|name| bed.host(name).ipv4_address(SERVICE_SEGMENT));
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let lab = &bed.cluster.lab;
     // All backends use the same DNS name.
     let document = |servers: &[(&str, IpAddr)]| {

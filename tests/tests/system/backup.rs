@@ -68,8 +68,7 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
     assert_eq!(std::fs::read_to_string(&node_file).unwrap(), node_text);
     assert_eq!(std::fs::read_to_string(&key_file).unwrap(), key);
 
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let document = node_file.with_file_name("services.toml").display().to_string();
     bed.cluster.cli_expect_success("lb1", &["apply", &document]).unwrap();
     let body = |text: &str| text.lines().skip(1).collect::<Vec<_>>().join("\n");

@@ -1,8 +1,6 @@
 //! Backends that run out of capacity. `recipes/connection_limit.rs` has the tests with real databases.
 
-use std::io::{self, BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,7 +9,8 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Sta
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::grpc::{block_on_in_network_namespace, connect_unix};
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
+use komainu_tests::kit::{Behaviour, Reply, Session};
+use komainu_tests::{TestBed, TestCpuDemand, vip};
 use tonic_prost::ProstCodec;
 
 /// The number of logged-in sessions at which a limited server is full.
@@ -22,29 +21,23 @@ const SERVICES: [(&str, &str, u16); 2] = [("forwarded", "nat", 2501), ("proxied"
 /// Starts a server that greets with its name and then echoes lines. A client that has sent `login`
 /// counts as a session. At `limit` sessions, new clients get `refusal`, which may be empty.
 fn start_server(bed: &TestBed, host: &'static str, port: u16, limit: usize, refusal: &'static str) {
-    let listener = bed.host(host).run_in_namespace(|| TcpListener::bind(("0.0.0.0", port))).unwrap();
-    let sessions = Arc::new(AtomicUsize::new(0));
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let sessions = sessions.clone();
-            std::thread::spawn(move || {
-                let is_full = sessions.load(Ordering::SeqCst) >= limit;
-                let greeting = if is_full { refusal.to_owned() } else { format!("220 {host}\r\n") };
-                let _ = (&stream).write_all(greeting.as_bytes());
-                let mut logins = 0;
-                for line in
-                    BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| line != "QUIT")
-                {
-                    if line == "login" {
-                        logins += 1;
-                        sessions.fetch_add(1, Ordering::SeqCst);
-                    }
-                    let _ = (&stream).write_all(format!("{line}\n").as_bytes());
-                }
-                sessions.fetch_sub(logins, Ordering::SeqCst);
-            });
+    let sessions = AtomicUsize::new(0);
+    let server = Behaviour::tcp(move |connection| {
+        let is_full = sessions.load(Ordering::SeqCst) >= limit;
+        let greeting = if is_full { refusal.to_owned() } else { format!("220 {host}\r\n") };
+        let _ = connection.send(&greeting);
+        let mut logins = 0;
+        while let Some(line) = connection.next_line().ok().filter(|line| line != "QUIT") {
+            if line == "login" {
+                logins += 1;
+                sessions.fetch_add(1, Ordering::SeqCst);
+            }
+            let _ = connection.send(&format!("{line}\n"));
         }
+        sessions.fetch_sub(logins, Ordering::SeqCst);
+        Ok(())
     });
+    bed.serve_at(host, ([0, 0, 0, 0], port).into(), server);
 }
 
 /// Starts a cluster whose services use the backends `be1` and `be2`.
@@ -77,36 +70,12 @@ fn start_cluster_with(
     bed
 }
 
-struct Client {
-    stream: BufReader<TcpStream>,
-    greeting: String,
-}
-
-impl Client {
-    fn connect(bed: &TestBed, port: u16) -> io::Result<Client> {
-        let stream = bed
-            .client()
-            .run_in_namespace(|| TcpStream::connect_timeout(&(vip(0), port).into(), RESPONSE_TIMEOUT))?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        let mut client = Client { stream: BufReader::new(stream), greeting: String::new() };
-        client.stream.read_line(&mut client.greeting)?;
-        Ok(client)
-    }
-
-    fn receives_echo(&mut self, text: &str) -> bool {
-        let mut reply = String::new();
-        self.stream.get_mut().write_all(format!("{text}\n").as_bytes()).is_ok()
-            && self.stream.read_line(&mut reply).is_ok()
-            && reply.trim_end() == text
-    }
-}
-
 /// Opens sessions until the servers on `be1` are full.
-fn fill_first_backend(bed: &TestBed) -> Vec<Client> {
+fn fill_first_backend(bed: &TestBed) -> Vec<Session> {
     let log_in = |port| {
         wait_for("a session on be1", CLUSTER_STATE_WAIT_TIMEOUT, || {
-            let mut client = Client::connect(bed, port).map_err(|error| error.to_string())?;
-            if client.greeting == "220 be1\r\n" && client.receives_echo("login") {
+            let mut client = bed.vip_client(port).open_session().map_err(|error| error.to_string())?;
+            if client.greeting == "220 be1" && client.connection.echoes("login") {
                 Ok(client)
             } else {
                 Err(client.greeting)
@@ -132,8 +101,8 @@ fn wait_for_first_backend(bed: &TestBed, health: &str, is_busy: bool) {
 fn wait_until_second_backend_gets_all_connections(bed: &TestBed) {
     wait_for("only be2 to get connections", CLUSTER_STATE_WAIT_TIMEOUT, || {
         SERVICES.iter().flat_map(|(.., port)| [*port; 10]).try_for_each(|port| {
-            let greeting = Client::connect(bed, port).map_err(|error| error.to_string())?.greeting;
-            if greeting == "220 be2\r\n" { Ok(()) } else { Err(greeting) }
+            let greeting = bed.vip_client(port).open_session().map_err(|error| error.to_string())?.greeting;
+            if greeting == "220 be2" { Ok(()) } else { Err(greeting) }
         })
     })
     .unwrap();
@@ -176,7 +145,7 @@ fn full_backend_keeps_its_sessions_while_new_connections_go_elsewhere() {
     let mut sessions = fill_first_backend(&bed);
     wait_for_first_backend(&bed, "up", true);
     wait_until_second_backend_gets_all_connections(&bed);
-    assert!(sessions.iter_mut().all(|session| session.receives_echo("still open")));
+    assert!(sessions.iter_mut().all(|session| session.connection.echoes("still open")));
     let list = bed.cluster.run_cli_on_node(&bed.wait_for_owner(), &["backend", "list"]).unwrap().stdout;
     assert_eq!(list.matches("up but busy").count(), SERVICES.len(), "{list}");
     wait_for_busy_record_in_logs(&bed, true);
@@ -194,42 +163,35 @@ fn backend_that_recovers_only_by_losing_its_sessions_keeps_them_the_next_time() 
         start_server(bed, "be2", port, usize::MAX, "");
     });
     for mut session in fill_first_backend(&bed) {
-        session.stream.get_ref().set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
-        let closed = session.stream.read_line(&mut String::new());
-        assert!(closed.map_or_else(|error| error.kind() == io::ErrorKind::ConnectionReset, |len| len == 0));
+        session.connection.socket().set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
+        assert!(session.connection.is_closed_by_peer());
     }
     wait_for_first_backend(&bed, "up", false);
 
     let mut sessions = fill_first_backend(&bed);
     wait_for_first_backend(&bed, "down", true);
     wait_until_second_backend_gets_all_connections(&bed);
-    assert!(sessions.iter_mut().all(|session| session.receives_echo("still open")));
+    assert!(sessions.iter_mut().all(|session| session.connection.echoes("still open")));
 
     // A dead host is not busy, so its clients learn of the failure.
     bed.cluster.lab.unplug_cable("be1", SERVICE_SEGMENT).unwrap();
     wait_for_first_backend(&bed, "down", false);
-    assert!(sessions.iter_mut().all(|session| !session.receives_echo("closed")));
+    assert!(sessions.iter_mut().all(|session| !session.connection.echoes("closed")));
 }
 
 #[test]
 fn backend_that_sheds_load_with_status_503_keeps_its_sessions_the_next_time() {
     const CHECK_PORT: u16 = 2510;
-    let status = Arc::new(AtomicUsize::new(200));
+    let status = Arc::new(AtomicU16::new(200));
     let check = format!("type = 'http'\nport = {CHECK_PORT}");
     let bed = start_cluster_with(2, &check, "round_robin", |bed, port| {
-        for (host, status) in [("be1", status.clone()), ("be2", Arc::new(AtomicUsize::new(200)))] {
+        for (host, status) in [("be1", status.clone()), ("be2", Arc::new(AtomicU16::new(200)))] {
             start_server(bed, host, port, usize::MAX, "");
             if port != SERVICES[0].2 {
                 continue;
             }
-            let listener =
-                bed.host(host).run_in_namespace(|| TcpListener::bind(("0.0.0.0", CHECK_PORT))).unwrap();
-            std::thread::spawn(move || {
-                for stream in listener.incoming().flatten() {
-                    BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-                    let _ = write!(&stream, "HTTP/1.0 {} Status\r\n\r\n", status.load(Ordering::SeqCst));
-                }
-            });
+            let check = Behaviour::http(move |_| Reply::status(status.load(Ordering::SeqCst)));
+            bed.serve(host, CHECK_PORT, check);
         }
     });
     status.store(503, Ordering::SeqCst);
@@ -241,7 +203,7 @@ fn backend_that_sheds_load_with_status_503_keeps_its_sessions_the_next_time() {
     status.store(503, Ordering::SeqCst);
     wait_for_first_backend(&bed, "down", true);
     wait_until_second_backend_gets_all_connections(&bed);
-    assert!(sessions.iter_mut().all(|session| session.receives_echo("still open")));
+    assert!(sessions.iter_mut().all(|session| session.connection.echoes("still open")));
 }
 
 #[test]
@@ -251,7 +213,7 @@ fn only_backend_keeps_its_sessions_when_it_stalls_or_the_balancer_has_no_ports()
     });
     let mut sessions = fill_first_backend(&bed);
     wait_for_first_backend(&bed, "down", true);
-    assert!(sessions.iter_mut().all(|session| session.receives_echo("still open")));
+    assert!(sessions.iter_mut().all(|session| session.connection.echoes("still open")));
     drop(sessions);
     wait_for_first_backend(&bed, "up", false);
 
@@ -260,7 +222,7 @@ fn only_backend_keeps_its_sessions_when_it_stalls_or_the_balancer_has_no_ports()
     bed.host(&owner).set_sysctl("ipv4/ip_local_port_range", "20000 20039").unwrap();
     let mut sessions = Vec::new();
     wait_for("a check that finds no port", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        sessions.extend(Client::connect(&bed, port).ok().filter(|client| !client.greeting.is_empty()));
+        sessions.extend(bed.vip_client(port).open_session().ok());
         if sessions.len() < 40 {
             return Err(format!("{} sessions", sessions.len()));
         }
@@ -272,32 +234,27 @@ fn only_backend_keeps_its_sessions_when_it_stalls_or_the_balancer_has_no_ports()
     bed.cluster.wait_for_status(&owner, "the warning", CLUSTER_STATE_WAIT_TIMEOUT, warns).unwrap();
     // This is the time for twice as many failed checks as would mark the backend down.
     std::thread::sleep(Duration::from_millis(6 * 700));
-    assert!(sessions.iter_mut().all(|session| session.receives_echo("still open")));
+    assert!(sessions.iter_mut().all(|session| session.connection.echoes("still open")));
 }
 
 /// Starts a server that responds to the `redis` check according to `role`, or says that it is `full`.
 fn start_redis(bed: &TestBed, host: &str, port: u16, role: Arc<Mutex<&'static str>>) {
-    let listener = bed.host(host).run_in_namespace(|| TcpListener::bind(("0.0.0.0", port))).unwrap();
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let role = *role.lock().unwrap();
-            std::thread::spawn(move || {
-                for line in BufReader::new(&stream).lines().map_while(Result::ok) {
-                    let info = format!("role:{role}\r\n");
-                    let reply = match line.as_str() {
-                        "PING" | "INFO" if role == "full" => {
-                            "-ERR max number of clients reached\r\n".to_owned()
-                        }
-                        "PING" => "+PONG\r\n".to_owned(),
-                        "INFO" => format!("${}\r\n{info}\r\n", info.len()),
-                        "QUIT" => break,
-                        _ => continue,
-                    };
-                    let _ = (&stream).write_all(reply.as_bytes());
+    let server = Behaviour::tcp(move |connection| {
+        let role = *role.lock().unwrap();
+        let info = format!("role:{role}\r\n");
+        loop {
+            match connection.next_line()?.as_str() {
+                "PING" | "INFO" if role == "full" => {
+                    connection.send("-ERR max number of clients reached\r\n")?
                 }
-            });
+                "PING" => connection.send("+PONG\r\n")?,
+                "INFO" => connection.send(&format!("${}\r\n{info}\r\n", info.len()))?,
+                "QUIT" => return Ok(()),
+                _ => {}
+            }
         }
     });
+    bed.serve_at(host, ([0, 0, 0, 0], port).into(), server);
 }
 
 #[test]
@@ -333,10 +290,10 @@ fn stalled_backend_keeps_its_sessions_until_another_backend_comes_up() {
     }
     let mut sessions = fill_first_backend(&bed);
     wait_for_first_backend(&bed, "down", true);
-    assert!(sessions.iter_mut().all(|session| session.receives_echo("still open")));
+    assert!(sessions.iter_mut().all(|session| session.connection.echoes("still open")));
     SERVICES.iter().for_each(|(.., port)| start_server(&bed, "be2", *port, usize::MAX, ""));
     wait_for("the sessions to be closed", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        sessions.retain_mut(|session| session.receives_echo("still open"));
+        sessions.retain_mut(|session| session.connection.echoes("still open"));
         if sessions.is_empty() { Ok(()) } else { Err(format!("{} are open", sessions.len())) }
     })
     .unwrap();

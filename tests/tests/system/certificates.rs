@@ -18,6 +18,7 @@ use komainu_lab::standard::{self, CHECK_INTERVAL_MS};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_proto::diagnostics::testing::assert_raised_and_cleared;
 use komainu_tests::http_service::{self, PendingRequest, assert_response_ends_with, curl, proxy_pids};
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
 use komainu_tests::vip_probe::VipProbe;
 use komainu_tests::{GROUP_NAME, TestBed, vip, with_tolerant_health_checks};
@@ -416,13 +417,14 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
     let prepare = |bed: &mut TestBed| {
         for server in ["be1", "be2"] {
             let count = count.clone();
-            http_service::start_http_backend(bed.host(server), UNRESPONSIVE_BACKEND_PORT, move |head| {
-                if head.starts_with("POST") {
-                    count.fetch_add(1, Ordering::SeqCst);
-                    std::thread::sleep(Duration::from_secs(3600));
+            let backend = Behaviour::http(move |request| {
+                if request.method() != "POST" {
+                    return Reply::ok("healthy");
                 }
-                Some("healthy".to_owned())
+                count.fetch_add(1, Ordering::SeqCst);
+                Reply::ok("late").after(Duration::from_secs(3600))
             });
+            bed.serve(server, UNRESPONSIVE_BACKEND_PORT, backend);
         }
     };
     let silent = |lab: &Lab, name: &str, server: &str, lines: &str| Service {

@@ -1,7 +1,6 @@
 //! A site can be built, changed and inspected from the command line without editing a file.
 
 use komainu_lab::StandardTopology;
-use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::addr;
 use komainu_tests::{TestBed, TestCpuDemand, vip};
@@ -32,8 +31,7 @@ fn config_revision(bed: &TestBed) -> u64 {
 #[test]
 fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let (vip, snat) = (vip(0), addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0]);
     let add_group = format!("group add web --vip {vip} --snat {snat}");
 

@@ -1,16 +1,15 @@
 //! Which backend and which SNAT address the connections of one client get.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::http::get;
+use komainu_tests::kit::{Client, Request};
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
-use socket2::{Domain, Socket, Type};
 
 const FIRST_CLIENT_HOST_NUMBER: u8 = 200;
 const FIRST_PORT: u16 = 8000;
@@ -62,18 +61,9 @@ fn add_clients(bed: &TestBed, family: usize, count: u8) -> Vec<IpAddr> {
 
 /// Makes one request from `client`. Returns the backend's name and the source address that it saw.
 fn request_from(bed: &TestBed, client: IpAddr, target: SocketAddr) -> (String, IpAddr) {
-    let socket = bed
-        .client()
-        .run_in_namespace(|| Socket::new(Domain::for_address(target), Type::STREAM, None))
-        .unwrap();
-    socket.bind(&SocketAddr::new(client, 0).into()).unwrap();
-    socket.connect_timeout(&target.into(), RESPONSE_TIMEOUT).unwrap();
-    let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    stream.write_all(b"GET /whoami HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    let words: Vec<&str> = response.split_once("\r\n\r\n").unwrap().1.split(' ').collect();
+    let response =
+        Client::new(target).on(bed.client()).source(client).send(Request::get("/whoami")).unwrap().text();
+    let words: Vec<&str> = response.split(' ').collect();
     (words[0].to_owned(), words[1].parse::<SocketAddr>().unwrap().ip())
 }
 

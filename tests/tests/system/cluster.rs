@@ -10,6 +10,7 @@ use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, standard};
+use komainu_tests::kit::{Client, Request};
 use komainu_tests::{
     GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, TestRunPermit,
     VIP_PROBE_INTERVAL, configured_data_path, http_address, standard_web_cluster_config, vip,
@@ -59,8 +60,7 @@ fn configuration_survives_a_restart_of_the_whole_cluster() {
                 bed.cluster.sigkill(&name);
             }
         }
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         for name in bed.cluster.node_names() {
             bed.cluster
                 .wait_for_status(&name, "the configuration to be restored", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
@@ -133,8 +133,7 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
     for name in bed.cluster.node_names() {
         bed.cluster.sigkill(&name);
     }
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let (least, most) = (acknowledged.load(Ordering::SeqCst), tried.load(Ordering::SeqCst));
     assert!(least > 5, "only {least} changes were acknowledged");
     for name in bed.cluster.node_names() {
@@ -241,19 +240,15 @@ fn trace_predicts_the_backend_of_a_flow() {
     wait_until_all_backends_serve(&bed);
     let target = http_address(0);
     for _ in 0..10 {
-        let (local, backend) = bed.client().run_in_namespace(|| {
-            use std::io::{Read, Write};
-            let mut stream = std::net::TcpStream::connect_timeout(&target, RESPONSE_TIMEOUT).unwrap();
-            stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-            stream.write_all(b"GET /whoami HTTP/1.1\r\nConnection: close\r\n\r\n").unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).unwrap();
-            let backend = answer.lines().find_map(|l| l.strip_prefix("X-Backend: ")).unwrap().to_owned();
-            (stream.local_addr().unwrap(), backend)
-        });
+        let mut connection = Client::new(target).on(bed.client()).connect().unwrap();
+        let response = Request::get("/whoami").header("Connection: close").send_on(&mut connection).unwrap();
+        let backend = response.header("X-Backend").unwrap();
+        let local = connection.socket().local_addr().unwrap();
+        connection.read_until_closed().unwrap();
+        drop(connection);
         let args = ["trace", "--service", "web", "--from", &local.to_string()];
         let trace: serde_json::Value = bed.cluster.run_cli_and_parse_json("wit", &args).unwrap();
-        assert_eq!(trace["new"], backend.as_str(), "{trace} for {local}");
+        assert_eq!(trace["new"], backend, "{trace} for {local}");
     }
     let mut document = web_config_with_lenient_checks(&bed.cluster.lab);
     document.services_mut()[0].extra_toml += "scheduler = \"round_robin\"\n";

@@ -33,8 +33,7 @@ fn start_without_file(nodes: &[&str], path: &str) -> TestBed {
     for node in nodes {
         replace_files_of_node(&mut bed, node, &[(path, Path::new("/dev/null"))]);
     }
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     bed
 }
 

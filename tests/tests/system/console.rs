@@ -2,8 +2,7 @@
 //! playwright-core and the servers from `deploy/setup.sh recipes`; run them with
 //! `make suite NAME=console`. `node/tests/console` tests the pages without a browser.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,6 +16,7 @@ use komainu_lab::process::Process;
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::{Lab, standard};
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, TestCpuDemand, http_service, standard_web_cluster_config, vip};
 
@@ -46,8 +46,7 @@ pub fn start_cluster(machine: TestCpuDemand, more: &str) -> TestBed {
         };
         bed.cluster.append_node_config(&node, &format!("{more}{listen}")).unwrap();
     }
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     for (name, role) in [("alice", "admin"), ("bob", "operator"), ("carol", "viewer")] {
         let mut command = Command::new(find_binary_under_test().unwrap());
         command
@@ -91,15 +90,8 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
 
 /// Starts an alert receiver on `node` that always responds with an error whose text contains HTML.
 fn start_failing_receiver(bed: &TestBed, node: &str) {
-    let listener =
-        bed.host(node).run_in_namespace(|| TcpListener::bind(("127.0.0.1", FAILING_RECEIVER_PORT)).unwrap());
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let _ = stream.read(&mut [0; 4096]);
-            let _ =
-                stream.write_all(b"HTTP/1.1 500 <img src=x onerror=alert(1)>\r\ncontent-length: 0\r\n\r\n");
-        }
-    });
+    let error = Reply::raw(b"HTTP/1.1 500 <img src=x onerror=alert(1)>\r\ncontent-length: 0\r\n\r\n");
+    bed.serve_at(node, ([127, 0, 0, 1], FAILING_RECEIVER_PORT).into(), Behaviour::always(error));
 }
 
 #[test]

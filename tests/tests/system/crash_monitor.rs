@@ -7,8 +7,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::{is_monitor, process_exists};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{
-    GROUP_NAME, LONG_LEASE_AND_ELECTION_TOML, PEER_EXITED_LOG_MESSAGE, TestBed, TestCpuDemand,
-    standard_web_cluster_config,
+    GROUP_NAME, PEER_EXITED_LOG_MESSAGE, TestBed, TestCpuDemand, standard_web_cluster_config,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,10 +17,7 @@ const VOTE_PROMISE_DURATION: Duration = Duration::from_millis(2500);
 /// Starts three nodes with leases and election timeouts of several seconds. Waits until the owner
 /// is also the Raft leader, and returns its name.
 fn start_with_long_leases() -> (TestBed, String) {
-    let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-    for node in ["lb1", "lb2", "wit"] {
-        bed.cluster.append_node_config(node, LONG_LEASE_AND_ELECTION_TOML).unwrap();
-    }
+    let mut bed = TestBed::with_long_leases(StandardTopology::default());
     let owner = bed.form_cluster(standard_web_cluster_config);
     bed.cluster
         .wait_for_status(&owner, "the owner to become the leader", CLUSTER_STATE_WAIT_TIMEOUT, |s| {

@@ -2,20 +2,15 @@
 //! do.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Arc;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::pki::CertificateAuthority;
+use komainu_tests::kit::{Client, Connection, Request, tls};
+use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
 use komainu_tests::{TestBed, TestCpuDemand, vip};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
 /// The exit status of curl when `--max-time` expires.
@@ -50,8 +45,7 @@ impl AdminApiFixture {
         for role in ["viewer", "operator", "admin"] {
             site.generate_certificate(&["client", role, "--role", role]);
         }
-        site.test_bed.cluster.start_all().unwrap();
-        site.test_bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        site.test_bed.start_nodes();
         site
     }
 
@@ -100,24 +94,15 @@ impl AdminApiFixture {
     }
 
     /// Opens a connection to lb1 with the certificate of `user`, and sends one request over it.
-    fn open_connection(&self, user: &str) -> TlsConnection {
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(self.tls_file_path("server-ca.pem")).unwrap()).unwrap();
-        let certificate = CertificateDer::from_pem_file(self.tls_file_path(&format!("{user}.crt"))).unwrap();
-        let key = PrivateKeyDer::from_pem_file(self.tls_file_path(&format!("{user}.key"))).unwrap();
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_client_auth_cert(vec![certificate], key)
-            .unwrap();
+    fn open_connection(&self, user: &str) -> Connection {
+        let read = |name: &str| fs::read_to_string(self.tls_file_path(name)).unwrap();
+        let own = IssuedCertificate { cert: read(&format!("{user}.crt")), key: read(&format!("{user}.key")) };
+        let config = tls::trusting_and_presenting(&read("server-ca.pem"), &own);
         let address = self.test_bed.host("lb1").ipv4_address(SERVICE_SEGMENT);
-        let socket =
-            self.test_bed.client().run_in_namespace(move || TcpStream::connect((address, 7801)).unwrap());
-        socket.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
-        socket.set_nodelay(true).unwrap();
-        let session = ClientConnection::new(Arc::new(config), address.into()).unwrap();
-        let mut connection = StreamOwned::new(session, socket);
+        let client = Client::new((address, 7801).into())
+            .on(self.test_bed.client())
+            .timeout(CLUSTER_STATE_WAIT_TIMEOUT);
+        let mut connection = client.tls(&config, &address.to_string()).connect().unwrap();
         assert!(admin_api_responds_on_connection(&mut connection), "{user} failed to connect");
         connection
     }
@@ -165,12 +150,12 @@ impl AdminApiFixture {
     }
 }
 
-type TlsConnection = StreamOwned<ClientConnection, TcpStream>;
-
 /// Returns whether the node responds to a request on an open connection.
-fn admin_api_responds_on_connection(connection: &mut TlsConnection) -> bool {
-    connection.write_all(b"GET /v1/Version HTTP/1.1\r\nhost: lb1\r\n\r\n").is_ok()
-        && BufReader::new(connection).lines().map_while(Result::ok).any(|line| line.starts_with('{'))
+fn admin_api_responds_on_connection(connection: &mut Connection) -> bool {
+    Request::get("/v1/Version")
+        .host("lb1")
+        .send_on(connection)
+        .is_ok_and(|response| response.body.starts_with(b"{"))
 }
 
 type NamedTestCase = (&'static str, fn(&mut AdminApiFixture));
@@ -206,7 +191,7 @@ fn roles_limit_what_callers_see_and_change() {
 
 fn check_connection_limit(site: &mut AdminApiFixture) {
     let mut admin = site.open_connection("admin");
-    let mut viewers: Vec<TlsConnection> = (0..=128).map(|_| site.open_connection("viewer")).collect();
+    let mut viewers: Vec<Connection> = (0..=128).map(|_| site.open_connection("viewer")).collect();
     assert!(
         !admin_api_responds_on_connection(&mut viewers[0]),
         "the oldest of 129 connections is still open"

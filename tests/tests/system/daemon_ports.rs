@@ -1,8 +1,8 @@
 //! Tests that the daemon's own TCP listeners are reachable through a service only if the service
 //! configures their ports explicitly.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{ErrorKind, Read};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use komainu_lab::Lab;
@@ -10,6 +10,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::kit::{Client, Request};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, TestCpuDemand, vip};
 
@@ -40,9 +41,8 @@ fn config_forwarding_all_ports(lab: &Lab, node: &str) -> ClusterConfigBuilder {
 /// Sends a plain HTTP request. Returns `true` if the listener sends any reply, even a TLS alert,
 /// and `false` if it closes the connection without one.
 fn listener_replies_to_http_request(address: SocketAddr) -> std::io::Result<bool> {
-    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    let sent = stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: lab\r\n\r\n");
+    let mut stream = Client::new(address).timeout(TIMEOUT).connect()?;
+    let sent = stream.send(&Request::get("/healthz").host("lab").encode());
     match sent.and_then(|()| stream.read(&mut [0])) {
         Ok(length) => Ok(length > 0),
         Err(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => Ok(false),
@@ -78,8 +78,7 @@ fn port_range_does_not_publish_the_daemons_listeners() {
         );
         bed.cluster.append_node_config(node, &tables).unwrap();
     }
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
 
     // One of the two backends is the owner itself, and the other is the standby.
     for node in BALANCER_NAMES {

@@ -464,8 +464,7 @@ fn balancers_started_simultaneously_elect_one_owner() {
             claim_log.first_claim_since(&owner, booted).is_some()
                 || bed.start_udp_stream().wait_for_replies(1, CLUSTER_STATE_WAIT_TIMEOUT)
         );
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
         bed.vip_claims().assert_one_owner();

@@ -1,8 +1,7 @@
 //! Connections survive a failover because their flows are synchronised to the standby.
 
 use std::collections::HashSet;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use komainu_lab::Lab;
@@ -10,12 +9,13 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
+use komainu_tests::kit::Client;
 use komainu_tests::open_files::OpenFileReservation;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 use serde_json::Value;
-use socket2::{Domain, Socket, Type};
 
-use crate::flows::TcpServer;
+use crate::flows::{send_peer_address, serve_on_all_addresses};
+use crate::metrics::{enable_metrics, fetch_metrics};
 
 /// Number of connections per forwarding mode.
 const CONNECTIONS_PER_MODE: usize = 1000;
@@ -90,11 +90,7 @@ pub fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
 /// Creates a test bed whose balancers have a metrics endpoint, but starts no node.
 fn unstarted_test_bed_with_metrics() -> TestBed {
     let bed = TestBed::new_stopped(TestCpuDemand::Shared, LAB_TOPOLOGY);
-    for node in ["lb1", "lb2"] {
-        bed.cluster
-            .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
-            .unwrap();
-    }
+    enable_metrics(&bed, &["lb1", "lb2"]);
     bed
 }
 
@@ -227,13 +223,7 @@ fn dead_standby_is_reported_as_lagging_and_catches_up_after_a_restart() {
 
 /// Returns the value of a series from a node's metrics endpoint.
 pub fn metric_value(bed: &TestBed, node: &str, series: &str) -> u64 {
-    let page = bed.host(node).run_in_namespace(|| {
-        let mut stream = TcpStream::connect(METRICS_ADDRESS).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-        let mut page = String::new();
-        stream.read_to_string(&mut page).unwrap();
-        page
-    });
+    let (_, page) = fetch_metrics(bed, node, "");
     let line =
         page.lines().find(|l| l.starts_with(series)).unwrap_or_else(|| panic!("expected {series} in {page}"));
     line.rsplit(' ').next().unwrap().parse().unwrap()
@@ -297,9 +287,7 @@ fn short_connections_are_not_copied_and_their_ports_are_not_reused_after_a_failo
     const CONNECTIONS: u16 = 1000;
     const PORT: u16 = 8083;
     let mut bed = unstarted_test_bed_with_metrics();
-    let _server = TcpServer::start(bed.host("be1"), PORT, |mut stream: TcpStream| {
-        let _ = stream.peer_addr().and_then(|client| write!(stream, "{client}"));
-    });
+    serve_on_all_addresses(&bed, "be1", PORT, send_peer_address);
     let owner = bed.form_cluster(|lab| {
         let service = |name, family| {
             let mut service = standard::standard_service(lab, name, vip(family), PORT, "tcp", "nat", PORT);
@@ -315,12 +303,8 @@ fn short_connections_are_not_copied_and_their_ports_are_not_reused_after_a_failo
     let snat_endpoints = |bed: &TestBed, first_port: u16| -> HashSet<String> {
         let from = [bed.client().ipv4_address(SERVICE_SEGMENT), bed.client().ipv6_address(SERVICE_SEGMENT)];
         let connect = |family: usize, port: u16| {
-            let target = SocketAddr::new(vip(family), PORT);
-            let socket = Socket::new(Domain::for_address(target), Type::STREAM, None).unwrap();
-            socket.bind(&SocketAddr::new(from[family], port).into()).unwrap();
-            socket.connect_timeout(&target.into(), RESPONSE_TIMEOUT).unwrap();
-            socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-            std::io::read_to_string(TcpStream::from(socket)).unwrap()
+            let client = Client::new((vip(family), PORT).into()).source(from[family]).source_port(port);
+            client.connect().unwrap().read_until_closed().unwrap()
         };
         let ports = first_port..first_port + CONNECTIONS;
         bed.client()

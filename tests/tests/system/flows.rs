@@ -3,23 +3,22 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpStream};
 use std::process::Command;
-use std::sync::Arc;
-use std::thread::{JoinHandle, sleep};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Group, Service};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::pcap::Capture;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::http::send_requests;
-use komainu_lab::{Host, Lab};
 use komainu_packet::wire::{NetworkLayer, dissect, ndp};
+use komainu_tests::kit::{Behaviour, Client, Connection};
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
-use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::traffic::{
     BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, FORWARDING_MODES, all_forwarding_modes_config, ports_for_mode,
@@ -29,34 +28,20 @@ use crate::traffic::{
 /// The port of the backends that respond slowly.
 const SLOW_BACKEND_PORT: u16 = 9001;
 
-/// A TCP server that passes each connection to a handler. It stops when dropped.
-pub struct TcpServer {
-    listener: Arc<TcpListener>,
-    thread: Option<JoinHandle<()>>,
+/// Passes each connection to `port` of `host` to `serve`, in both address families.
+pub fn serve_on_all_addresses(
+    bed: &TestBed,
+    host: &str,
+    port: u16,
+    serve: fn(&mut Connection) -> io::Result<()>,
+) {
+    bed.serve_at(host, (Ipv6Addr::UNSPECIFIED, port).into(), Behaviour::tcp(serve));
 }
 
-impl TcpServer {
-    /// Starts the server. It is listening on all of the host's addresses when this function
-    /// returns.
-    pub fn start(host: &Host, port: u16, serve: fn(TcpStream)) -> TcpServer {
-        let listener = host.run_in_namespace(|| {
-            let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
-            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
-            socket.listen(4096).map(|()| TcpListener::from(socket))
-        });
-        let listener = Arc::new(listener.unwrap());
-        let accepting = listener.clone();
-        let thread = std::thread::spawn(move || accepting.incoming().map_while(Result::ok).for_each(serve));
-        TcpServer { listener, thread: Some(thread) }
-    }
-}
-
-impl Drop for TcpServer {
-    fn drop(&mut self) {
-        // The shutdown wakes the thread that is blocked in `accept`.
-        SockRef::from(&*self.listener).shutdown(Shutdown::Both).unwrap();
-        self.thread.take().unwrap().join().unwrap();
-    }
+/// Tells the client the address and port from which its connection has arrived.
+pub fn send_peer_address(connection: &mut Connection) -> io::Result<()> {
+    let peer = connection.socket().peer_addr()?;
+    connection.send(&peer.to_string())
 }
 
 /// Regression test: the backends were on two networks, and each network had its own SNAT address.
@@ -125,24 +110,10 @@ const SHORT_CONNECTIONS_SERVICE_PORT: u16 = 8083;
 /// Regression test: SNAT ports were reused after five seconds. A backend that closes connections
 /// first then ignored the SYN of 4 % of new connections.
 fn assert_snat_ports_are_not_reused_during_time_wait(bed: &TestBed) {
-    let send_peer_address = |mut stream: TcpStream| {
-        let _ = stream.peer_addr().and_then(|client| write!(stream, "{client}"));
-    };
-    let _server = TcpServer::start(bed.host("be1"), SHORT_CONNECTIONS_SERVICE_PORT, send_peer_address);
-    let from = bed.client().ipv4_address(SERVICE_SEGMENT);
-    let connect = |port| -> io::Result<String> {
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-        socket.bind(&SocketAddr::new(from, port).into())?;
-        socket.connect_timeout(
-            &SocketAddr::from((vip(0), SHORT_CONNECTIONS_SERVICE_PORT)).into(),
-            RESPONSE_TIMEOUT,
-        )?;
-        let mut stream = TcpStream::from(socket);
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        let mut seen_as = String::new();
-        stream.read_to_string(&mut seen_as)?;
-        Ok(seen_as)
-    };
+    serve_on_all_addresses(bed, "be1", SHORT_CONNECTIONS_SERVICE_PORT, send_peer_address);
+    let client = Client::new((vip(0), SHORT_CONNECTIONS_SERVICE_PORT).into())
+        .source(bed.client().ipv4_address(SERVICE_SEGMENT));
+    let connect = |port| client.clone().source_port(port).connect()?.read_until_closed();
     let again = bed.client().run_in_namespace(|| {
         let mut seen: HashMap<String, Instant> = HashMap::new();
         let mut again = Vec::new();
@@ -166,15 +137,12 @@ const SLOW_RESPONSE_DELAY: Duration = Duration::from_secs(25);
 
 /// Reads until the client half-closes, waits, and responds in two parts. The second part is sent
 /// after the first was acknowledged.
-fn serve_slow_request(mut stream: TcpStream) {
-    std::thread::spawn(move || -> io::Result<()> {
-        let mut job = String::new();
-        stream.read_to_string(&mut job)?;
-        sleep(SLOW_RESPONSE_DELAY);
-        stream.write_all(job.as_bytes())?;
-        sleep(Duration::from_secs(1));
-        stream.write_all(b" done")
-    });
+fn serve_slow_request(connection: &mut Connection) -> io::Result<()> {
+    let job = connection.read_until_closed()?;
+    sleep(SLOW_RESPONSE_DELAY);
+    connection.send(&job)?;
+    sleep(Duration::from_secs(1));
+    connection.send(" done")
 }
 
 /// Regression test: the response to `printf job | nc -N VIP PORT` was dropped without a reset,
@@ -216,8 +184,9 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
         with_lenient_health_checks(document)
     };
     let bed = TestBed::start(TestCpuDemand::MostlyIdle, BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, document);
-    let _servers = ["be1", "be2", "be3", "bi1", "bi2"]
-        .map(|name| TcpServer::start(bed.host(name), SLOW_BACKEND_PORT, serve_slow_request));
+    for name in ["be1", "be2", "be3", "bi1", "bi2"] {
+        serve_on_all_addresses(&bed, name, SLOW_BACKEND_PORT, serve_slow_request);
+    }
     let all =
         FORWARDING_MODES.into_iter().enumerate().flat_map(|(i, mode)| [0, 1].map(|family| (i, mode, family)));
     // The owner rejects clients until it has installed the tables in which the backends are up.
@@ -236,13 +205,12 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
         .map(|(i, mode, family)| {
             let at = SocketAddr::from((vip(family), port(mode, i)));
             let client = bed.client().spawn_thread("client", move || -> io::Result<String> {
-                let mut stream = TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)?;
-                stream.set_read_timeout(Some(SLOW_RESPONSE_DELAY + RESPONSE_TIMEOUT))?;
-                stream.write_all(b"job")?;
-                stream.shutdown(Shutdown::Write)?;
-                let mut answer = String::new();
-                stream.read_to_string(&mut answer)?;
-                Ok(answer)
+                let client = Client::new(at)
+                    .timeout(SLOW_RESPONSE_DELAY + RESPONSE_TIMEOUT)
+                    .connect_timeout(RESPONSE_TIMEOUT);
+                let mut connection = client.open_with(b"job")?;
+                connection.socket().shutdown(Shutdown::Write)?;
+                connection.read_until_closed()
             });
             (mode, at, client)
         })
@@ -274,13 +242,8 @@ fn clients_are_refused_immediately_when_no_backend_is_up() {
         });
     }
     let tcp = |at: SocketAddr| TcpStream::connect_timeout(&at, Duration::from_millis(900)).map(drop);
-    let udp = |at: SocketAddr| {
-        let socket = UdpSocket::bind(if at.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-        socket.set_read_timeout(Some(Duration::from_millis(900)))?;
-        socket.connect(at)?;
-        socket.send(b"anybody?")?;
-        socket.recv(&mut [0; 8]).map(drop)
-    };
+    let udp =
+        |at: SocketAddr| Client::new(at).timeout(Duration::from_millis(900)).query(b"anybody?").map(drop);
     type RequestFn<'a> = &'a (dyn Fn(SocketAddr) -> io::Result<()> + Sync);
     let protocols: [(&str, RequestFn<'_>); 2] = [("TCP", &tcp), ("UDP", &udp)];
     for mode in FORWARDING_MODES {

@@ -1,25 +1,25 @@
 //! Health checks that inspect responses: custom requests and expectations, non-conforming but
 //! healthy servers, and greeting banners.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::BufRead;
+use std::net::{SocketAddr, UdpSocket};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status};
 use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::{
     GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config, toml_with_extra_service, vip,
 };
+use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 const BACKEND_BASE_PORT: u16 = 9000;
 const HEALTH_CHECK_TOML: &str = r#"type = "http"
@@ -34,102 +34,10 @@ rise = 1
 fall = 2
 "#;
 
-/// A request that a [`RecordingWebServer`] has recorded.
-#[derive(Debug)]
-struct RecordedRequest {
-    head: Vec<String>,
-    body: String,
-}
-
-/// A TCP server that handles one connection at a time on its own thread, until it is dropped.
-struct TcpServer(Arc<AtomicBool>);
-
-impl TcpServer {
-    fn start(host: &Host, at: SocketAddr, serve: impl Fn(TcpStream) + Send + 'static) -> TcpServer {
-        let listener = host.run_in_namespace(|| TcpListener::bind(at).unwrap());
-        listener.set_nonblocking(true).unwrap();
-        let ended = Arc::new(AtomicBool::new(false));
-        let server = TcpServer(ended.clone());
-        std::thread::spawn(move || {
-            while !ended.load(Ordering::Relaxed) {
-                match listener.accept() {
-                    Ok((stream, _)) => {
-                        stream.set_nonblocking(false).unwrap();
-                        stream.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-                        serve(stream);
-                    }
-                    Err(_) => std::thread::sleep(Duration::from_millis(1)),
-                }
-            }
-        });
-        server
-    }
-}
-
-impl Drop for TcpServer {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-/// A web server that always responds with status 200 and a body set by the test. It records the
-/// requests.
-struct RecordingWebServer {
-    body: Arc<Mutex<String>>,
-    requests: Arc<Mutex<Vec<RecordedRequest>>>,
-    _server: TcpServer,
-}
-
-impl RecordingWebServer {
-    fn start(host: &Host, at: SocketAddr, body: &str) -> RecordingWebServer {
-        let (body, requests) = (Arc::new(Mutex::new(body.to_owned())), Arc::new(Mutex::new(Vec::new())));
-        let (shown, kept) = (body.clone(), requests.clone());
-        let server = TcpServer::start(host, at, move |stream| {
-            let body = shown.lock().unwrap().clone();
-            // A client that disconnects early is not an error.
-            if let Ok(request) = record_and_serve_request(stream, &body) {
-                kept.lock().unwrap().push(request);
-            }
-        });
-        RecordingWebServer { body, requests, _server: server }
-    }
-
-    fn set_body(&self, body: &str) {
-        body.clone_into(&mut self.body.lock().unwrap());
-    }
-
-    fn take_requests(&self) -> Vec<RecordedRequest> {
-        std::mem::take(&mut *self.requests.lock().unwrap())
-    }
-}
-
-/// Reads the request line and the headers.
-fn read_head(reader: &mut impl BufRead) -> std::io::Result<Vec<String>> {
-    let mut head = Vec::new();
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line)?;
-        match line.trim_end() {
-            "" => return Ok(head),
-            line => head.push(line.to_owned()),
-        }
-    }
-}
-
-fn record_and_serve_request(stream: TcpStream, body: &str) -> std::io::Result<RecordedRequest> {
-    let mut reader = BufReader::new(&stream);
-    let mut request = RecordedRequest { head: read_head(&mut reader)?, body: String::new() };
-    let length =
-        request.head.iter().find_map(|l| l.strip_prefix("Content-Length: ")?.parse().ok()).unwrap_or(0);
-    let mut sent = vec![0; length];
-    reader.read_exact(&mut sent)?;
-    request.body = String::from_utf8_lossy(&sent).into_owned();
-    write!(
-        &stream,
-        "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
-        body.len()
-    )?;
-    Ok(request)
+/// Responds with status 200 and `body` as one chunk.
+fn chunked_page(body: &str) -> Behaviour {
+    let head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+    Behaviour::always(Reply::raw(format!("{head}{:x}\r\n{body}\r\n0\r\n\r\n", body.len()).as_bytes()))
 }
 
 /// Waits until the health check reason of `backend` in the service `extra` contains `words`. Each
@@ -184,9 +92,8 @@ fn udp_check_marks_an_offline_host_down_and_a_silent_backend_up() {
 #[test]
 fn http_check_is_shared_between_services_and_matches_the_response_body() {
     let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
-    let host = bed.host("be1");
-    let server = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
-    let page = RecordingWebServer::start(host, server, r#"{"state": "ok"}"#);
+    let page = bed.serve("be1", BACKEND_BASE_PORT, chunked_page(r#"{"state": "ok"}"#));
+    let server = page.address();
     let service = |name: &str, port: u16| Service {
         name: name.to_owned(),
         group: GROUP_NAME.to_owned(),
@@ -210,9 +117,9 @@ fn http_check_is_shared_between_services_and_matches_the_response_body() {
     both("up");
     let began = Instant::now();
     let request = page.take_requests().pop().unwrap();
-    assert_eq!(request.head[0], "POST /rpc HTTP/1.1");
-    assert!(request.head.contains(&"X-Token: secret".to_owned()), "{request:?}");
-    assert_eq!(request.body, r#"{"method":"health"}"#);
+    assert_eq!(request.first_line(), "POST /rpc HTTP/1.1");
+    assert!(request.head.contains("\r\nX-Token: secret\r\n"), "{request:?}");
+    assert_eq!(request.text(), r#"{"method":"health"}"#);
 
     // Each of the two balancers checks 2.5 times per second. Separate checks per service would make
     // 40 requests in 4 s.
@@ -224,10 +131,10 @@ fn http_check_is_shared_between_services_and_matches_the_response_body() {
         "{requests} requests in {elapsed:?}"
     );
 
-    page.set_body(r#"{"state": "lost"}"#);
+    page.behave(chunked_page(r#"{"state": "lost"}"#));
     both("down");
     // A backend that stays down shows the latest reason, not the first.
-    page.set_body(r#"{"state": "broken"}"#);
+    page.behave(chunked_page(r#"{"state": "broken"}"#));
     let newest = |s: &Status| {
         let reason = &s.backend("two", "rpc").unwrap().reason;
         reason.contains("does not match") && reason.contains("broken")
@@ -235,7 +142,7 @@ fn http_check_is_shared_between_services_and_matches_the_response_body() {
     bed.cluster
         .wait_for_status("lb1", "the latest failure reason", CLUSTER_STATE_WAIT_TIMEOUT, newest)
         .unwrap();
-    page.set_body(r#"{"state": "degraded"}"#);
+    page.behave(chunked_page(r#"{"state": "degraded"}"#));
     both("up");
 
     // `export` returns the health check as it was applied.
@@ -272,13 +179,9 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
         (format!("odd{i}"), SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT + i as u16))
     };
     let servers: Vec<(String, SocketAddr)> = (0..NONCONFORMING_RESPONSES.len()).map(server).collect();
-    let running = servers.iter().zip(NONCONFORMING_RESPONSES).map(|((_, at), response)| {
-        TcpServer::start(host, *at, move |mut stream| {
-            let _ = read_head(&mut BufReader::new(&stream));
-            let _ = stream.write_all(response);
-        })
-    });
-    let _running: Vec<TcpServer> = running.collect();
+    for ((_, at), response) in servers.iter().zip(NONCONFORMING_RESPONSES) {
+        bed.serve_at("be1", *at, Behaviour::always(Reply::raw(response)));
+    }
     let document = toml_with_extra_service(&bed.cluster.lab, |service| {
         service.health_toml = "type = \"http\"\ninterval_ms = 400\ntimeout_ms = 400\n".to_owned();
         service.backends = servers.clone();
@@ -291,15 +194,16 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
     let servers: Vec<(String, SocketAddr)> = (10..10 + SERVER_BANNER_TEST_CASES.len()).map(server).collect();
     let greeting = servers.iter().zip(SERVER_BANNER_TEST_CASES).map(|((_, at), (greeting, ..))| {
         let (goodbye_channel, goodbyes) = mpsc::channel();
-        let server = TcpServer::start(host, *at, move |mut stream| {
+        let server = Behaviour::tcp(move |connection| {
             let mut goodbye = String::new();
-            let _ = stream.write_all(greeting.as_bytes());
-            let _ = BufReader::new(&stream).read_line(&mut goodbye);
-            let _ = goodbye_channel.send(goodbye);
+            let _ = connection.send(greeting);
+            let _ = connection.read_line(&mut goodbye);
+            goodbye_channel.send(goodbye).map_err(std::io::Error::other)
         });
-        (server, goodbyes)
+        bed.serve_at("be1", *at, server);
+        goodbyes
     });
-    let greeting: Vec<(TcpServer, mpsc::Receiver<String>)> = greeting.collect();
+    let greeting: Vec<mpsc::Receiver<String>> = greeting.collect();
     let document = toml_with_extra_service(&bed.cluster.lab, |service| {
         // Use a timeout that outlasts a stall of the test machine, because a health check that
         // times out does not send the expected QUIT or LOGOUT command.
@@ -308,7 +212,7 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
         service.backends = servers.clone();
     });
     bed.cluster.try_apply_config("lb1", &document).unwrap().require_success("apply").unwrap();
-    for (((name, _), (greeting, goodbye, health)), (_, goodbye_channel)) in
+    for (((name, _), (greeting, goodbye, health)), goodbye_channel) in
         servers.iter().zip(SERVER_BANNER_TEST_CASES).zip(&greeting)
     {
         bed.cluster.wait_for_backend_health("extra", name, health, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
@@ -344,19 +248,9 @@ fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(FixedCertificateResolver(Arc::new(CertifiedKey::new(chain, key)))));
-    let (config, host) = (Arc::new(config), bed.host("be1"));
-    let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
-    let _server = TcpServer::start(host, at, move |stream| {
-        let connection = ServerConnection::new(config.clone()).unwrap();
-        let mut reader = BufReader::new(StreamOwned::new(connection, stream));
-        // A client that rejects the certificate closes the connection.
-        if read_head(&mut reader).is_ok_and(|head| !head.is_empty()) {
-            let stream = reader.get_mut();
-            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
-            stream.conn.send_close_notify();
-            let _ = stream.flush();
-        }
-    });
+    let at = bed
+        .serve("be1", BACKEND_BASE_PORT, Behaviour::always(Reply::ok("")).over_tls(Arc::new(config)))
+        .address();
     let document = |verify: bool| {
         toml_with_extra_service(&bed.cluster.lab, |service| {
             service.health_toml =

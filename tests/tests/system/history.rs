@@ -1,9 +1,6 @@
 //! The traffic history: a slow backend is found afterwards, and a whole site fits one screen.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use komainu_lab::cluster::document::Service;
@@ -11,6 +8,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http;
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::{TestBed, TestCpuDemand, http_service, vip, with_tolerant_health_checks};
 use serde_json::Value;
 
@@ -20,23 +18,9 @@ const PAGE_PORT: u16 = 9100;
 const NORMAL_MS: u64 = 20;
 const SLOW_MS: u64 = 2500;
 
-/// Serves pages on `host`, and returns the time that each takes.
-fn start_page_server(bed: &TestBed, host: &str) -> Arc<AtomicU64> {
-    let listener = bed.host(host).run_in_namespace(|| TcpListener::bind(("0.0.0.0", PAGE_PORT))).unwrap();
-    let delay_ms = Arc::new(AtomicU64::new(NORMAL_MS));
-    let shared = delay_ms.clone();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let delay = Duration::from_millis(shared.load(Ordering::Relaxed));
-            std::thread::spawn(move || {
-                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-                std::thread::sleep(delay);
-                let _ =
-                    stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-            });
-        }
-    });
-    delay_ms
+/// Serves pages that each take `ms`.
+fn pages_after(ms: u64) -> Behaviour {
+    Behaviour::always(Reply::ok("").after(Duration::from_millis(ms)))
 }
 
 /// Sends three requests a second, without waiting for the responses.
@@ -63,7 +47,7 @@ fn report(bed: &TestBed, node: &str) -> Value {
 /// of the slowest minute.
 fn find_slow_backend_after_restarts(seconds: u64) -> (TestBed, u64) {
     let mut bed = start_cluster(TestCpuDemand::MostlyIdle, "");
-    let [_, delay_ms, _] = ["be1", "be2", "be3"].map(|host| start_page_server(&bed, host));
+    let [_, second, _] = ["be1", "be2", "be3"].map(|host| bed.serve(host, PAGE_PORT, pages_after(NORMAL_MS)));
     let owner = bed.form_cluster(|lab| {
         let shop = with_tolerant_health_checks(standard::standard_service(
             lab,
@@ -81,9 +65,9 @@ fn find_slow_backend_after_restarts(seconds: u64) -> (TestBed, u64) {
     http_service::wait_until_owner_proxies_locally(&bed, "shop", vip(0));
     send_requests_for(&bed, seconds / 4);
     let began_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    delay_ms.store(SLOW_MS, Ordering::Relaxed);
+    second.behave(pages_after(SLOW_MS));
     send_requests_for(&bed, seconds);
-    delay_ms.store(NORMAL_MS, Ordering::Relaxed);
+    second.behave(pages_after(NORMAL_MS));
     send_requests_for(&bed, seconds / 4);
     let sent = 3 * (seconds + seconds / 2);
     let standby = bed.other_balancer(&owner);

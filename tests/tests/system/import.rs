@@ -11,7 +11,7 @@ mod probe;
 
 use std::process::{Command, Output};
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test};
+use komainu_lab::cluster::find_binary_under_test;
 use komainu_tests::TestBed;
 use serde_json::Value;
 
@@ -38,11 +38,6 @@ fn difference_codes(report: &Value, is_selected: impl Fn(usize) -> bool) -> Vec<
         .flat_map(|statement| statement["reasons"].as_array().unwrap())
         .filter_map(|reason| reason["code"].as_str())
         .collect()
-}
-
-fn start_nodes(bed: &mut TestBed) {
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 fn apply(bed: &TestBed, configuration: &str) {

@@ -3,7 +3,7 @@
 //! Run with `--nocapture` to see the time of each case and the daemon's peak memory.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -69,6 +69,26 @@ impl HttpResponse {
     }
 }
 
+/// Makes `nodes` serve the admin API, and writes a client certificate for each role to `dir`.
+pub fn enable_admin_api(bed: &TestBed, dir: &Path, nodes: &[&str]) {
+    let at = dir.to_str().unwrap();
+    let issue = |args: &[&str]| {
+        let args = [&["certificate"][..], args, &["--dir", at]].concat();
+        bed.cluster.run_offline_cli_command("lb1", &args).unwrap().require_success("certificate").unwrap();
+    };
+    issue(&["node", "lb", "127.0.0.1"]);
+    for role in ["viewer", "operator", "admin"] {
+        issue(&["client", role, "--role", role]);
+    }
+    let admin = format!(
+        "[admin]\nlisten = \"{ADMIN_ADDRESS}\"\ncert_file = \"{at}/lb.crt\"\nkey_file = \"{at}/lb.key\"\n\
+             client_ca_file = \"{at}/ca.crt\"\n"
+    );
+    for node in nodes {
+        bed.cluster.append_node_config(node, &admin).unwrap();
+    }
+}
+
 impl AdminApiFixture {
     pub fn start() -> AdminApiFixture {
         AdminApiFixture::start_with_timing_config(RELAXED_TIMING_TOML)
@@ -78,31 +98,11 @@ impl AdminApiFixture {
         let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
         let dir = bed.cluster.lab.dir().join("api");
         std::fs::create_dir(&dir).unwrap();
-        let at = dir.to_str().unwrap();
-        let issue = |args: &[&str]| {
-            let args = [&["certificate"][..], args, &["--dir", at]].concat();
-            bed.cluster
-                .run_offline_cli_command("lb1", &args)
-                .unwrap()
-                .require_success("certificate")
-                .unwrap();
-        };
-        issue(&["node", "lb", "127.0.0.1"]);
-        for role in ["viewer", "operator", "admin"] {
-            issue(&["client", role, "--role", role]);
-        }
-        let admin = format!(
-            "[admin]\nlisten = \"{ADMIN_ADDRESS}\"\ncert_file = \"{at}/lb.crt\"\nkey_file = \"{at}/lb.key\"\n\
-             client_ca_file = \"{at}/ca.crt\"\n"
-        );
-        for node in ["lb1", "lb2"] {
-            bed.cluster.append_node_config(node, &admin).unwrap();
-        }
+        enable_admin_api(&bed, &dir, &["lb1", "lb2"]);
         for node in bed.cluster.node_names() {
             bed.cluster.append_node_config(&node, timing).unwrap();
         }
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         bed.cluster.try_apply_config("lb1", INITIAL_CONFIG_TOML).unwrap().require_success("apply").unwrap();
         let owner = bed.wait_for_owner();
         AdminApiFixture { test_bed: bed, owner, certificate_dir: dir }

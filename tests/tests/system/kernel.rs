@@ -21,7 +21,8 @@ use komainu_tests::{
     standard_web_cluster_config, udp_echo_address, vip, with_data_path,
 };
 
-use crate::flow_sync::{METRICS_ADDRESS, metric_value};
+use crate::flow_sync::metric_value;
+use crate::metrics::enable_metrics;
 
 /// Tolerance added to the lease duration for a busy machine.
 const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
@@ -95,11 +96,7 @@ fn restarted_daemon_forwards_in_the_kernel_again() {
     for lane in KERNEL_DATA_PATHS {
         with_data_path(lane, || {
             let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-            for node in ["lb1", "lb2"] {
-                bed.cluster
-                    .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
-                    .unwrap();
-            }
+            enable_metrics(&bed, &["lb1", "lb2"]);
             let owner = bed.form_cluster(standard_web_cluster_config);
             let stream = bed.start_udp_stream();
             bed.cluster.sigkill(&owner);
@@ -141,13 +138,7 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
             .with_service(family(0, "shop"))
             .with_service(family(1, "shop6"))
     };
-    let metrics = |bed: &mut TestBed| {
-        for node in ["lb1", "lb2"] {
-            bed.cluster
-                .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
-                .unwrap();
-        }
-    };
+    let metrics = |bed: &mut TestBed| enable_metrics(bed, &["lb1", "lb2"]);
     with_data_path(DataPathKind::Tc, || {
         let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], metrics, document);
         let owner = bed.wait_for_owner();

@@ -106,8 +106,7 @@ fn start_cluster_with_manual_example(page: &str) -> TestBed {
 
 /// Starts the nodes, adds a certificate for [`SITE_HOST_NAME`], and applies the page's first TOML example.
 fn apply_example(bed: &mut TestBed, page: &str) {
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
 
     let authority = CertificateAuthority::new("example CA");
     let dir = bed.cluster.lab.dir();

@@ -4,37 +4,39 @@ use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
+use komainu_tests::kit::Client;
 use komainu_tests::openmetrics::{self, MetricValuesBySeries};
 use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 
 use crate::flow_sync::METRICS_ADDRESS;
 
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0";
+/// An overloaded node, or one with many idle clients, responds late.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Makes `nodes` serve their metrics on [`METRICS_ADDRESS`] when they start.
+pub fn enable_metrics(bed: &TestBed, nodes: &[&str]) {
+    let table = format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n");
+    nodes.iter().for_each(|node| bed.cluster.append_node_config(node, &table).unwrap());
+}
 
 /// Starts a cluster in which every node serves metrics.
 fn start_cluster() -> TestBed {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-    for node in ["lb1", "lb2", "wit"] {
-        bed.cluster
-            .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
-            .unwrap();
-    }
+    enable_metrics(&bed, &["lb1", "lb2", "wit"]);
     bed.form_cluster(standard_web_cluster_config);
     bed
 }
 
 /// Fetches a node's metrics and returns the response headers and body.
 pub fn fetch_metrics(bed: &TestBed, node: &str, accept: &str) -> (String, String) {
-    let answer = bed.host(node).run_in_namespace(|| {
-        let mut stream = TcpStream::connect(METRICS_ADDRESS).unwrap();
-        stream.write_all(format!("GET /metrics HTTP/1.0\r\n{accept}\r\n").as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
-    });
+    let client = Client::new(METRICS_ADDRESS.parse().unwrap()).on(bed.host(node)).timeout(METRICS_TIMEOUT);
+    let request = format!("GET /metrics HTTP/1.0\r\n{accept}\r\n");
+    let answer = client.send_raw(&request).unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     (head.to_owned(), body.to_owned())
 }

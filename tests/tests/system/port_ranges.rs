@@ -1,8 +1,8 @@
 //! Services on port ranges in every mode, and a service on all ports that no other service uses.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::io::{self, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
@@ -13,9 +13,9 @@ use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
+use komainu_tests::kit::{Client, Connection};
 use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, toml_with_extra_service, vip};
 use serde_json::Value;
-use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::flow_sync::wait_for_flow_sync;
 use crate::traffic::{wait_for_backends, with_lenient_health_checks};
@@ -130,30 +130,13 @@ fn wildcard_address(family: usize, port: u16) -> SocketAddr {
 }
 
 /// Connects from `port` and checks the echo. Returns the connection and the name of the backend.
-fn connect_and_check_echo(
-    client: &Host,
-    family: usize,
-    port: u16,
-    to: SocketAddr,
-) -> io::Result<(TcpStream, String)> {
-    client.run_in_namespace(|| {
-        let socket = Socket::new(
-            if family == 0 { Domain::IPV4 } else { Domain::IPV6 },
-            Type::STREAM,
-            Some(Protocol::TCP),
-        )?;
-        socket.set_reuse_address(true)?;
-        socket.bind(&wildcard_address(family, port).into())?;
-        socket.connect_timeout(&to.into(), RESPONSE_TIMEOUT)?;
-        let mut stream = TcpStream::from(socket);
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        stream.write_all(b"question")?;
-        let (mut reader, mut name, mut echo) = (BufReader::new(&stream), String::new(), [0; 8]);
-        reader.read_line(&mut name)?;
-        reader.read_exact(&mut echo)?;
-        assert_eq!(&echo, b"question");
-        Ok((stream, name.trim().to_owned()))
-    })
+fn connect_and_check_echo(client: &Host, port: u16, to: SocketAddr) -> io::Result<(Connection, String)> {
+    let mut connection = Client::new(to).on(client).source_port(port).open_with(b"question")?;
+    let name = connection.next_line()?;
+    let mut echo = [0; 8];
+    connection.read_exact(&mut echo)?;
+    assert_eq!(&echo, b"question");
+    Ok((connection, name))
 }
 
 /// Sends datagrams from one socket to each address in `all`. Retries until every destination has
@@ -196,7 +179,7 @@ fn every_port_of_a_range_is_served_in_every_mode() {
         let datagrams = query_all_addresses(&socket, &all);
         let mut connections = BTreeMap::new();
         for at in &all {
-            let greeted = connect_and_check_echo(client, family, CLIENT_SOURCE_PORTS[family], *at)
+            let greeted = connect_and_check_echo(client, CLIENT_SOURCE_PORTS[family], *at)
                 .unwrap_or_else(|e| panic!("{at}: {e}"));
             connections.insert(*at, greeted);
         }

@@ -7,13 +7,14 @@ mod replies;
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use fixture::{HealthCheckFixture, SERVER_USER_PASSWORD, failing_check, passing_check};
 use komainu_lab::standard::ECHO_PORT;
+use komainu_tests::kit::Behaviour;
 
 const PRIMARY_PORT: u16 = 6379;
 const REPLICA_PORT: u16 = 6380;
@@ -44,30 +45,23 @@ fn start_redis(lab: &mut HealthCheckFixture, port: u16, options: &str) {
 /// Starts a server that greets only clients that send a PROXY protocol header with their own
 /// address. Like RabbitMQ 3.10, it fails on the command LOCAL.
 fn start_proxy_protocol_server(lab: &HealthCheckFixture) {
-    let listener =
-        lab.host().run_in_namespace(|| TcpListener::bind(("0.0.0.0", PROXY_PROTOCOL_PORT))).unwrap();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            std::thread::spawn(move || {
-                let mut header = [0; 28];
-                let (Ok(SocketAddr::V4(from)), Ok(SocketAddr::V4(to))) =
-                    (stream.peer_addr(), stream.local_addr())
-                else {
-                    return;
-                };
-                let expected = [
-                    &b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..],
-                    &from.ip().octets(),
-                    &to.ip().octets(),
-                    &from.port().to_be_bytes(),
-                    &to.port().to_be_bytes(),
-                ];
-                if stream.read_exact(&mut header).is_ok() && header[..] == expected.concat() {
-                    let _ = stream.write_all(b"220 ready\r\n");
-                }
-            });
-        }
+    let server = Behaviour::tcp(|connection| {
+        let socket = connection.socket();
+        let (SocketAddr::V4(from), SocketAddr::V4(to)) = (socket.peer_addr()?, socket.local_addr()?) else {
+            return Ok(());
+        };
+        let expected = [
+            &b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..],
+            &from.ip().octets(),
+            &to.ip().octets(),
+            &from.port().to_be_bytes(),
+            &to.port().to_be_bytes(),
+        ];
+        let mut header = [0; 28];
+        connection.read_exact(&mut header)?;
+        if header[..] == expected.concat() { connection.send("220 ready\r\n") } else { Ok(()) }
     });
+    lab.serve(PROXY_PROTOCOL_PORT, server);
 }
 
 #[test]

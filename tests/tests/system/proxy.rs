@@ -58,7 +58,7 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
 }
 
 fn start_cluster() -> TestBed {
-    let heads = |bed: &mut TestBed| _ = http_service::start_header_echo_backend(bed.host("be1"));
+    let heads = |bed: &mut TestBed| http_service::start_header_echo_backend(bed);
     http_service::start_cluster(&SITE_HOST_NAMES, heads, build_cluster_config).0
 }
 

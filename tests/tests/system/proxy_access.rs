@@ -2,8 +2,8 @@
 //! crafted request cannot bypass.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Write;
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -15,8 +15,9 @@ use komainu_lab::cluster::{
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip};
+use komainu_tests::{TestBed, vip};
 
 /// `bücher.example` in Punycode, as clients send it.
 const IDN_HOST: &str = "xn--bcher-kva.example";
@@ -258,14 +259,10 @@ fn assert_invalid_settings_are_rejected(bed: &TestBed, document: &str) {
 
 /// Sends an incomplete request. Returns how long the proxy took to respond, and the response.
 fn send_incomplete_request(bed: &TestBed) -> (Duration, String) {
-    let at = SocketAddr::new(vip(0), 80);
-    let mut stream =
-        bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let mut connection = bed.vip_client(80).timeout(Duration::from_secs(30)).connect().unwrap();
     let began = Instant::now();
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.exa").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
+    connection.send("GET / HTTP/1.1\r\nHost: shop.exa").unwrap();
+    let answer = connection.read_until_closed().unwrap();
     (began.elapsed(), answer)
 }
 
@@ -345,11 +342,12 @@ fn access_control_is_enforced_and_cannot_be_bypassed() {
     let (staff, strangers) =
         (CertificateAuthority::new("staff authority"), CertificateAuthority::new("other authority"));
     let heads = |bed: &mut TestBed| {
-        http_service::start_header_echo_backend(bed.host("be1"));
-        http_service::start_http_backend(bed.host("be1"), SLOW_BACKEND_PORT, |_| {
-            std::thread::sleep(Duration::from_secs(4));
-            Some("late".to_owned())
-        });
+        http_service::start_header_echo_backend(bed);
+        bed.serve(
+            "be1",
+            SLOW_BACKEND_PORT,
+            Behaviour::always(Reply::ok("late").after(Duration::from_secs(4))),
+        );
     };
     let (bed, authority) =
         http_service::start_cluster(&SITE_HOST_NAMES, heads, |lab| access_control_config(lab, &staff));

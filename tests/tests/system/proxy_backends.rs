@@ -1,8 +1,7 @@
 //! The proxy's connections to backends in mode `http`: limits, retries, TLS, the PROXY protocol,
 //! counters and the access log.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,8 +13,9 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, standard};
 use komainu_tests::grpc;
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
+use komainu_tests::kit::{Behaviour, Reply, Request};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip};
+use komainu_tests::{TestBed, vip};
 use serde_json::Value;
 
 /// The response time of the slow backend.
@@ -76,16 +76,17 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
     let total = Arc::new(AtomicUsize::new(0));
     let (seen, in_progress, arrived) = (most.clone(), now.clone(), total.clone());
     let prepare = |bed: &mut TestBed| {
-        http_service::start_http_backend(bed.host("be1"), 9301, move |_| {
+        let slow = Behaviour::http(move |_| {
             seen.fetch_max(in_progress.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             arrived.fetch_add(1, Ordering::SeqCst);
             std::thread::sleep(SLOW_RESPONSE_TIME);
             in_progress.fetch_sub(1, Ordering::SeqCst);
-            Some("slow".to_owned())
+            Reply::ok("slow")
         });
+        bed.serve("be1", 9301, slow);
         // This backend reads the request and closes the connection without responding.
-        http_service::start_http_backend(bed.host("be1"), 9302, |_| None);
-        http_service::start_http_backend(bed.host("be2"), 9303, |_| Some("fine".to_owned()));
+        bed.serve("be1", 9302, Behaviour::always(Reply::close()));
+        bed.serve("be2", 9303, Behaviour::always(Reply::ok("fine")));
     };
     let (bed, _) = http_service::start_cluster(&HOSTS, prepare, document);
     let fetch = |name: &'static str, count: usize| -> Vec<String> {
@@ -170,14 +171,15 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
     let (asked, answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (has, may) = (asked.clone(), answer.clone());
     let prepare = |bed: &mut TestBed| {
-        http_service::start_http_backend(bed.host("be1"), 9311, move |_| {
+        let long = Behaviour::http(move |_| {
             has.fetch_add(1, Ordering::SeqCst);
             while may.load(Ordering::SeqCst) == 0 {
                 std::thread::sleep(Duration::from_millis(10));
             }
-            Some("long".to_owned())
+            Reply::ok("long")
         });
-        http_service::start_http_backend(bed.host("be1"), 9312, |_| Some("other".to_owned()));
+        bed.serve("be1", 9311, long);
+        bed.serve("be1", 9312, Behaviour::always(Reply::ok("other")));
     };
     let (mut bed, _) = http_service::start_cluster(&["long.example", "other.example"], prepare, document);
     std::thread::scope(|scope| {
@@ -359,7 +361,7 @@ fn backend_tls_works_and_the_proxy_protocol_carries_client_addresses() {
     let mut servers: Vec<Process> = Vec::new();
     let prepare = |bed: &mut TestBed| {
         let (be1, dir) = (bed.host("be1"), bed.cluster.lab.dir());
-        http_service::start_header_echo_backend(be1);
+        http_service::start_header_echo_backend(bed);
         let (cert, key) = inner.issue("app", "app.internal").write(dir, "app");
         let mut openssl = Command::new("openssl");
         let at = SocketAddr::new(be1.ipv4_address(SERVICE_SEGMENT), 9401).to_string();
@@ -393,17 +395,8 @@ fn backend_tls_works_and_the_proxy_protocol_carries_client_addresses() {
         assert_response_ends_with(&bed, vip(0), &site_url(name), &[], format!("from {own}\n200 2 "));
     }
 
-    let fetch = |before: &str| -> std::io::Result<String> {
-        let at = SocketAddr::new(vip(0), 8081);
-        let mut stream =
-            bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        let request = format!("{before}GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
-    };
+    let request = Request::get("/").header("Connection: close").encode();
+    let fetch = |before: &str| bed.vip_client(8081).send_raw(&format!("{before}{request}"));
     let answer = fetch("PROXY TCP4 203.0.113.9 192.0.2.100 1000 80\r\n").unwrap();
     assert!(answer.to_ascii_lowercase().contains("x-forwarded-for: 203.0.113.9\r"), "{answer}");
     let without = fetch("");

@@ -11,6 +11,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, CA_FILE, curl};
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::websocket;
 use komainu_tests::{GROUP_NAME, TestBed, vip};
 use serde_json::Value;
@@ -60,10 +61,11 @@ fn start_cluster() -> (TestBed, komainu_lab::Process) {
     let mut sockets = None;
     let prepare = |bed: &mut TestBed| {
         for name in ["be1", "be2"] {
-            http_service::start_http_backend(bed.host(name), WEB_PAGE_BACKEND_PORT, move |head| {
-                let page = "<!doctype html><title>Shop</title><h1>The shop</h1>".to_owned();
-                Some(if head.starts_with("GET /server ") { name.to_owned() } else { page })
+            let page = "<!doctype html><title>Shop</title><h1>The shop</h1>";
+            let site = Behaviour::http(move |request| {
+                Reply::ok(if request.path() == "/server" { name } else { page })
             });
+            bed.serve(name, WEB_PAGE_BACKEND_PORT, site);
         }
         sockets = Some(websocket::start_echo_server(bed.host("be1"), WEBSOCKET_PORT, bed.cluster.lab.dir()));
     };

@@ -4,22 +4,20 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
-use komainu_tests::http_service::{self, assert_response_ends_with, curl, start_http_backend};
+use komainu_tests::http_service::{self, assert_response_ends_with, curl};
+use komainu_tests::kit::{Behaviour, Message, Reply};
 use komainu_tests::{TestBed, vip};
 
 const PORT: u16 = 9002;
 const HOSTS: [&str; 4] = ["shop.example", "gone.example", "office.example", "staff.example"];
 
 /// Responds to `/echo` with the request's head, and otherwise with 20 kB of the content type that the path names.
-fn respond(head: &str) -> Option<String> {
-    if head.starts_with("GET /echo") {
-        return Some(head.to_lowercase());
+fn respond(request: &Message) -> Reply {
+    if request.head.starts_with("GET /echo") {
+        return Reply::ok(&request.head.to_lowercase());
     }
-    let kind = if head.starts_with("GET /events") { "text/event-stream" } else { "text/html" };
-    let body = "a".repeat(20_000);
-    Some(format!(
-        "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: {kind}\r\ncontent-length: 20000\r\n\r\n{body}"
-    ))
+    let kind = if request.head.starts_with("GET /events") { "text/event-stream" } else { "text/html" };
+    Reply::ok(&"a".repeat(20_000)).header(&format!("content-type: {kind}"))
 }
 
 fn config(lab: &Lab) -> ClusterConfigBuilder {
@@ -53,7 +51,7 @@ fn headers(bed: &TestBed, url: &str, more: &[&str]) -> String {
 
 #[test]
 fn proxy_compresses_responds_by_itself_exempts_networks_and_lists_requests() {
-    let prepare = |bed: &mut TestBed| _ = start_http_backend(bed.host("be1"), PORT, respond);
+    let prepare = |bed: &mut TestBed| _ = bed.serve("be1", PORT, Behaviour::http(respond));
     let (bed, _) = http_service::start_cluster(&HOSTS, prepare, config);
 
     assert!(headers(&bed, "https://shop.example/", &["--compressed"]).contains("content-encoding: gzip"));

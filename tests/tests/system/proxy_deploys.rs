@@ -1,17 +1,18 @@
 //! Rolling deployments in mode `http`: backends are added and removed while clients use them.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_lab::{Host, Lab};
-use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, grpc, http_service, vip};
+use komainu_tests::kit::{Behaviour, Connection, Message, Reply, Request};
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, grpc, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -67,63 +68,34 @@ fn config_after_backend_replacements(lab: &Lab, step: u16) -> String {
     text.replace(&old, &format!("{old}admin = \"draining\"\n"))
 }
 
-/// Starts a backend that responds with its port and the cookies that it received. It echoes data on
-/// WebSockets.
-fn start_backend(host: &Host, port: u16) {
-    let listener =
-        host.run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().map_while(Result::ok) {
-            std::thread::spawn(move || {
-                let mut head = String::new();
-                let mut reader = BufReader::new(stream.try_clone().unwrap());
-                while reader.read_line(&mut head).is_ok_and(|len| len > 2) {}
-                if head.to_ascii_lowercase().contains("upgrade: websocket") {
-                    // The key and the accept value are the example from RFC 6455 §1.3.
-                    let _ = write!(
-                        stream,
-                        "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
-                         Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"
-                    );
-                    let _ = io::copy(&mut reader, &mut stream);
-                    return;
-                }
-                if head.starts_with("GET /slow") {
-                    SLOW_REQUEST_CONCURRENCY[1].fetch_max(
-                        SLOW_REQUEST_CONCURRENCY[0].fetch_add(1, Ordering::SeqCst) + 1,
-                        Ordering::SeqCst,
-                    );
-                    std::thread::sleep(Duration::from_millis(500));
-                    SLOW_REQUEST_CONCURRENCY[0].fetch_sub(1, Ordering::SeqCst);
-                }
-                let head = head.to_ascii_lowercase();
-                let cookie = head.lines().find(|line| line.starts_with("cookie:"));
-                let text = format!("{port} {}", cookie.unwrap_or("-"));
-                let len = text.len();
-                let _ = write!(
-                    stream,
-                    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len}\r\n\r\n{text}"
-                );
-            });
-        }
-    });
-}
-
-fn connect_to_vip(bed: &TestBed, port: u16) -> io::Result<TcpStream> {
-    let at = (vip(0), port).into();
-    let stream = bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    Ok(stream)
+/// Responds with the backend's port and the cookies that it received. Echoes lines on WebSockets.
+fn respond(request: &Message, port: u16) -> Reply {
+    if request.header("upgrade") == Some("websocket") {
+        // The key and the accept value are the example from RFC 6455 §1.3.
+        let upgrade = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+                        Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
+        return Reply::raw(upgrade).then(|connection| {
+            loop {
+                let line = connection.next_line()?;
+                connection.send(&format!("{line}\n"))?;
+            }
+        });
+    }
+    if request.path().starts_with("/slow") {
+        let [now, most] = &SLOW_REQUEST_CONCURRENCY;
+        most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+        std::thread::sleep(Duration::from_millis(500));
+        now.fetch_sub(1, Ordering::SeqCst);
+    }
+    let cookie = request.header("cookie").map(|value| format!("cookie: {}", value.to_ascii_lowercase()));
+    Reply::ok(&format!("{port} {}", cookie.as_deref().unwrap_or("-")))
 }
 
 /// Sends a GET request to `port` of the VIP and returns the response. The text in `before` is
 /// written to the connection ahead of the request.
 fn send_request(bed: &TestBed, port: u16, before: &str, path: &str, headers: &str) -> io::Result<String> {
-    let mut stream = connect_to_vip(bed, port)?;
-    write!(stream, "{before}GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    bed.vip_client(port)
+        .send_raw(&format!("{before}GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\r\n"))
 }
 
 /// Sends a request with `cookie` to the service `shop`, and returns the response.
@@ -133,28 +105,22 @@ fn request_with_cookie(bed: &TestBed, cookie: &str) -> String {
 
 /// Opens a WebSocket with a sticky cookie for `server`. The cookie has the format of older
 /// releases, which could not add backends at run time.
-fn open_websocket(bed: &TestBed, server: &str) -> TcpStream {
-    let mut stream = connect_to_vip(bed, SHOP_PORT).unwrap();
-    write!(
-        stream,
-        "GET / HTTP/1.1\r\nHost: a\r\nCookie: SRV={server}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
-         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
-    )
-    .unwrap();
-    let mut head = String::new();
-    {
-        // No data follows the headers, so the buffered reader loses nothing.
-        let mut reader = BufReader::new(&stream);
-        while reader.read_line(&mut head).unwrap() > 2 {}
-    }
+fn open_websocket(bed: &TestBed, server: &str) -> Connection {
+    let mut connection = bed.vip_client(SHOP_PORT).connect().unwrap();
+    let request = Request::get("/")
+        .header(&format!("Cookie: SRV={server}"))
+        .header("Connection: Upgrade")
+        .header("Upgrade: websocket")
+        .header("Sec-WebSocket-Version: 13")
+        .header("Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==");
+    let head = request.send_on(&mut connection).unwrap().head;
     assert!(head.starts_with("HTTP/1.1 101 ") && !head.contains("SRV="), "{head}");
-    stream
+    connection
 }
 
-fn check_echo(mut socket: &TcpStream) -> io::Result<()> {
-    let mut back = [0; 2];
-    socket.write_all(b"hi")?;
-    socket.read_exact(&mut back)
+fn check_echo(socket: &mut Connection) -> io::Result<String> {
+    socket.send("hi\n")?;
+    socket.next_line()
 }
 
 /// Sends a request to the source IP service from a client whose address ends in `client`.
@@ -169,10 +135,9 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     (FIRST_BACKEND_PORT - 2
         ..=FIRST_BACKEND_PORT + BACKEND_REPLACEMENT_COUNT + SOURCE_IP_SERVICE_BACKEND_COUNT)
-        .for_each(|port| start_backend(bed.host("be1"), port));
+        .for_each(|port| _ = bed.serve("be1", port, Behaviour::http(move |request| respond(request, port))));
     grpc::start_health_service(bed.host("be1"), FIRST_BACKEND_PORT - 3);
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let apply = |bed: &TestBed, step| {
         bed.cluster
             .try_apply_config("lb1", &config_after_backend_replacements(&bed.cluster.lab, step))
@@ -186,7 +151,7 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let owner = bed.wait_for_owner();
     let proxies = http_service::proxy_pids(&bed, &owner);
     let hold = |i: usize| open_websocket(&bed, &format!("stay{}", i % 2 + 1));
-    let mut held: Vec<TcpStream> = (0..INITIAL_WEBSOCKET_COUNT).map(hold).collect();
+    let mut held: Vec<Connection> = (0..INITIAL_WEBSOCKET_COUNT).map(hold).collect();
 
     for step in 1..=BACKEND_REPLACEMENT_COUNT {
         apply(&bed, step);
@@ -201,7 +166,7 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
         .unwrap();
         held.push(hold(step.into()));
     }
-    let broken: Vec<_> = held.iter().filter_map(|socket| check_echo(socket).err()).collect();
+    let broken: Vec<_> = held.iter_mut().filter_map(|socket| check_echo(socket).err()).collect();
     assert!(broken.is_empty(), "{} of {} WebSockets broke: {broken:?}", broken.len(), held.len());
     assert_eq!(http_service::proxy_pids(&bed, &owner), proxies, "the proxy was replaced");
     // Responses from removed backends must not be counted as the proxy's own responses.

@@ -5,8 +5,7 @@ mod stalls;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,10 +18,10 @@ use komainu_lab::cluster::{
 };
 use komainu_lab::standard;
 use komainu_proto::diagnostics::testing::assert_raised_and_cleared;
-use komainu_tests::http_service::{self, KeepAliveConnection, assert_response_ends_with, curl, proxy_pids};
+use komainu_tests::http_service::{self, assert_response_ends_with, curl, proxy_pids};
+use komainu_tests::kit::{Client, Request};
 use komainu_tests::{
-    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, standard_web_cluster_config, tcp_echo_address, vip,
-    with_tolerant_health_checks,
+    GROUP_NAME, TestBed, standard_web_cluster_config, tcp_echo_address, vip, with_tolerant_health_checks,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -76,14 +75,7 @@ fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
     let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), build_cluster_config);
     let owner = bed.wait_for_owner();
     let stream = bed.start_udp_stream();
-    let mut talk = BufReader::new(
-        bed.client()
-            .run_in_namespace(|| TcpStream::connect_timeout(&tcp_echo_address(0), RESPONSE_TIMEOUT))
-            .unwrap(),
-    );
-    talk.get_ref().set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    let mut line = String::new();
-    talk.read_line(&mut line).unwrap();
+    let mut talk = Client::new(tcp_echo_address(0)).on(bed.client()).open_session().unwrap().connection;
 
     // Check that the packet ring has the "do not copy on fork" flag (`dc`), as all large mappings
     // must. The daemon forks to start HAProxy. The fork blocks every thread that touches a new
@@ -112,10 +104,8 @@ fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
         "{warnings:?}"
     );
 
-    talk.get_mut().write_all(b"still there\n").unwrap();
-    line.clear();
-    talk.read_line(&mut line).unwrap();
-    assert_eq!(line, "still there\n");
+    talk.send("still there\n").unwrap();
+    assert_eq!(talk.next_line().unwrap(), "still there");
     let report = stream.stop();
     assert_eq!(report.sent, report.answered, "{:?}", report.gaps);
 }
@@ -425,8 +415,9 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
     http_service::wait_until_proxies_are_replaced(&bed, &first_proxies);
     let owner = bed.wait_for_owner();
     let old_socket = http_service::control_socket(&bed, &owner).unwrap();
-    let mut idle = KeepAliveConnection::open(&bed, &authority, SITE_HOST_NAME);
-    assert_eq!(idle.send_request().unwrap(), "HTTP/1.1 200 OK");
+    let mut idle = http_service::https_client(&bed, &authority, SITE_HOST_NAME).connect().unwrap();
+    let head = Request::new("HEAD", "/").host(SITE_HOST_NAME);
+    assert_eq!(head.send_on(&mut idle).unwrap().first_line(), "HTTP/1.1 200 OK");
     bed.cluster.try_apply_config("lb1", &taken).unwrap().require_success("apply").unwrap();
     let header = format!("x-odd: {}\r", odd.replace(r"\\", r"\").replace(r#"\""#, "\""));
     // Check all headers in this one response, because the old HAProxy process may still accept a
@@ -449,7 +440,7 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
     .unwrap();
     assert!(twice.contains("x-two: 1\r") && twice.contains("x-two: 2\r"), "{twice}");
     assert_eq!(
-        idle.send_request().unwrap(),
+        head.send_on(&mut idle).unwrap().first_line(),
         "HTTP/1.1 200 OK",
         "the replaced proxy should serve one more request"
     );

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,8 +13,9 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl, curl_from_host};
+use komainu_tests::kit::tls;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::{GROUP_NAME, TestBed, vip, with_tolerant_health_checks};
 use rustls::Stream;
 
 /// Returns a service that adds its name as a request header, and whose backend echoes the request
@@ -184,7 +185,7 @@ fn headers_select_the_service_and_clients_keep_their_backend() {
             &format!("hosts = [\"heads.example\"]\n{known}"),
         ))
     };
-    let prepare = |bed: &mut TestBed| _ = http_service::start_header_echo_backend(bed.host("be1"));
+    let prepare = |bed: &mut TestBed| http_service::start_header_echo_backend(bed);
     let (mut bed, _) = http_service::start_cluster(&HOSTS, prepare, document);
     assert_routing_by_header(&bed);
     assert_large_requests_are_rejected(&bed);
@@ -228,15 +229,11 @@ fn headers_select_the_service_and_clients_keep_their_backend() {
 
 /// Sends a ClientHello in two TCP segments, then a request. Returns the response.
 fn request_with_split_client_hello(bed: &TestBed, authority: &CertificateAuthority) -> String {
-    let mut tls = http_service::tls_client(authority, "own.example");
+    let mut tls = tls::client_connection(&tls::trusting(&authority.certificate_pem()), "own.example");
     let mut hello = Vec::new();
     tls.write_tls(&mut hello).unwrap();
 
-    let at = SocketAddr::new(vip(0), 443);
-    let mut stream =
-        bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    stream.set_nodelay(true).unwrap();
+    let mut stream = bed.vip_client(443).tcp_socket().unwrap();
     for piece in [&hello[..40], &hello[40..]] {
         stream.write_all(piece).unwrap();
         std::thread::sleep(Duration::from_millis(200));
@@ -289,7 +286,7 @@ fn tls_passthrough_and_tls_termination_share_a_listener() {
     };
     let mut servers: Vec<Process> = Vec::new();
     let prepare = |bed: &mut TestBed| {
-        http_service::start_header_echo_backend(bed.host("be1"));
+        http_service::start_header_echo_backend(bed);
         let (be2, dir) = (bed.host("be2"), bed.cluster.lab.dir());
         std::fs::write(dir.join("own.pem"), own.certificate_pem()).unwrap();
         std::fs::write(dir.join("own-full.pem"), http_service::issue_pem_bundle(&own, "own", "own.example"))

@@ -1,7 +1,7 @@
 //! What a router would deliver, and how round robin fares beside the balancers' own activity.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use komainu_lab::traffic::http::send_requests;
 use komainu_lab::{Host, Lab};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::iproute::ip_batch;
+use komainu_tests::kit::{Behaviour, Client};
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, tcp_echo_address, udp_echo_address, vip,
     with_data_path, with_tolerant_health_checks,
@@ -46,10 +47,7 @@ fn nat_service(
 
 fn udp_client(host: &Host, to: SocketAddr) -> UdpSocket {
     let from = addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[usize::from(to.is_ipv6())];
-    let socket = host.run_in_namespace(|| UdpSocket::bind((from, 0))).unwrap();
-    socket.connect(to).unwrap();
-    socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    socket
+    Client::new(to).on(host).source(from).udp_socket().unwrap()
 }
 
 /// Starts one node whose `nat-transparent` service has a direct cable to its backend `bi1`.
@@ -173,20 +171,13 @@ fn download_succeeds_with_big_tcp() {
         let command = format!("link set dev {interface} gso_max_size 185000 gro_max_size 185000");
         bed.host(host).run_in_namespace(|| ip_batch(&[], &command));
     }
-    let listener = bed.host("bi1").run_in_namespace(|| TcpListener::bind(("::", OWN_SERVER_PORT))).unwrap();
-    let at = SocketAddr::new(vip(1), OWN_SERVER_PORT);
-    let mut client =
-        bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
-    client.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let sent: Vec<u8> = (0..20_000_000u32).map(|n| (n % 251) as u8).collect();
+    let download = sent.clone();
+    let server = Behaviour::tcp(move |connection| connection.write_all(&download));
+    bed.serve_at("bi1", (Ipv6Addr::UNSPECIFIED, OWN_SERVER_PORT).into(), server);
+    let mut client = Client::new((vip(1), OWN_SERVER_PORT).into()).on(bed.client()).connect().unwrap();
     let mut received = Vec::new();
-    thread::scope(|scope| {
-        let (mut server, _) = listener.accept().unwrap();
-        server.set_write_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-        let sent = &sent;
-        scope.spawn(move || server.write_all(sent));
-        client.read_to_end(&mut received).unwrap();
-    });
+    client.read_to_end(&mut received).unwrap();
     assert!(received == sent, "received {} bytes", received.len());
     let drops = bed.cluster.status("lb1").unwrap().drops;
     assert!(!drops.iter().any(|(reason, count)| reason.starts_with("bad_") && *count > 0), "{drops:?}");

@@ -1,6 +1,6 @@
 //! Remote administration, which always requires mutual TLS.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, Status};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::grpc::{block_on_in_network_namespace, connect_tls};
+use komainu_tests::kit::Client;
 use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, tcp_echo_address};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -40,8 +41,7 @@ fn start_cluster() -> (TestBed, CertificateAuthority) {
         );
         bed.cluster.append_node_config(node, &text).unwrap();
     }
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     let document = web_config_with_lenient_checks(&bed.cluster.lab);
     bed.cluster.apply_config("lb1", &document).unwrap();
     (bed, ours)
@@ -161,16 +161,10 @@ fn client_without_a_trusted_certificate_is_rejected_and_logged() {
     for plaintext_request in
         [&b"GET / HTTP/1.1\r\nHost: lb1\r\n\r\n"[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"]
     {
-        let target = admin_address(&bed, "lb1");
-        let answer = bed.client().run_in_namespace(|| {
-            let mut stream = TcpStream::connect_timeout(&target, RESPONSE_TIMEOUT).unwrap();
-            stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-            stream.write_all(plaintext_request).unwrap();
-            let mut answer = Vec::new();
-            // A reset counts as a rejection, like a normal close.
-            let _ = stream.read_to_end(&mut answer);
-            answer
-        });
+        let client = Client::new(admin_address(&bed, "lb1")).on(bed.client());
+        let mut answer = Vec::new();
+        // A reset counts as a rejection, like a normal close.
+        let _ = client.open_with(plaintext_request).unwrap().read_to_end(&mut answer);
         // The response is at most a TLS alert, which has content type 21 (RFC 8446 §6).
         assert!(answer.first().is_none_or(|&first| first == 21), "{answer:?}");
     }

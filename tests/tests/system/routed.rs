@@ -160,8 +160,7 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
 
     // The monitor process withdraws the routes of a daemon that is dead or paused.
     measure_ownership_change(&mut bed, "kill -9", |bed, owner| bed.cluster.sigkill(owner));
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     measure_ownership_change(&mut bed, "SIGSTOP", |bed, owner| {
         let (at, other) = (Instant::now(), bed.other_balancer(owner));
         bed.cluster.send_signal_to_node(owner, Signal::SIGSTOP);
@@ -174,8 +173,7 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
         assert!(bed.cluster.terminate(owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
         at
     });
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
 
     // After a power loss the router withdraws the routes when BFD times out.
     measure_ownership_change(&mut bed, "power off", |bed, owner| {

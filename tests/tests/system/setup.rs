@@ -1,21 +1,18 @@
 //! `komainu setup` on unconfigured machines, and join codes.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_lab::cluster::status::Status;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::RequestLoop;
+use komainu_tests::https::tls_config_with_ca;
+use komainu_tests::kit::{Client, Request};
 use komainu_tests::{
     GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address,
 };
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_checks};
 
@@ -170,22 +167,11 @@ fn join_code_alone_adds_a_node_that_the_cluster_does_not_know() {
 /// Fetches a page over HTTPS. The server must present a certificate for `address` from the CA in
 /// `authority`.
 fn https_get(address: SocketAddr, authority: &Path, path: &str) -> String {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(authority).unwrap()).unwrap();
-    let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
-    let name = ServerName::from(address.ip());
-    let mut stream = StreamOwned::new(ClientConnection::new(Arc::new(tls), name).unwrap(), stream);
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n").unwrap();
-    let mut answer = Vec::new();
-    // The server may close the connection without a TLS `close_notify`.
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8_lossy(&answer).into_owned()
+    let client = Client::new(address).timeout(CLUSTER_STATE_WAIT_TIMEOUT);
+    let mut connection =
+        client.tls(&tls_config_with_ca(authority), &address.ip().to_string()).connect().unwrap();
+    let response = Request::get(path).host(&address.to_string()).send_on(&mut connection);
+    response.map(|response| response.to_string()).unwrap_or_default()
 }
 
 /// Deletes all files of `node`, to simulate a new machine with the same address.

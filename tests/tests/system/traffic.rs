@@ -13,6 +13,7 @@ use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::{Host, Lab};
+use komainu_tests::kit::Client;
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip, with_tolerant_health_checks,
 };
@@ -143,13 +144,7 @@ pub(crate) fn start_all_modes_cluster() -> TestBed {
 pub(crate) fn assert_fragmented_datagrams_are_answered(client: &Host, at: SocketAddr, flows: u8) {
     const DATAGRAM_COUNT: u8 = 60;
     const DATAGRAM_LEN: usize = 4000;
-    let any: IpAddr = if at.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let open = |_: u8| {
-        let socket = client.run_in_namespace(|| UdpSocket::bind((any, 0))).unwrap();
-        socket.connect(at).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-        socket
-    };
+    let open = |_: u8| Client::new(at).on(client).timeout(Duration::from_secs(2)).udp_socket().unwrap();
     let sockets: Vec<UdpSocket> = (0..flows).map(open).collect();
     let mut reply = [0; 2 * DATAGRAM_LEN];
     let mut lost = 0;

@@ -17,7 +17,8 @@ use komainu_tests::{
 };
 use serde_json::Value;
 
-use crate::flow_sync::{METRICS_ADDRESS, metric_value};
+use crate::flow_sync::metric_value;
+use crate::metrics::enable_metrics;
 
 /// Time limit for the VIP probes to detect a fault. Three failed probes take 6 s, and detection
 /// takes longer if only one of several backends fails.
@@ -85,11 +86,7 @@ fn run_on_host(host: &Host, program: &str, args: &[&str]) {
 #[test]
 fn vip_probe_detects_an_unreachable_service_without_reaching_the_application() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, StandardTopology::default());
-    for node in ["lb1", "lb2", "wit"] {
-        bed.cluster
-            .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
-            .unwrap();
-    }
+    enable_metrics(&bed, &["lb1", "lb2", "wit"]);
     let quiet = SocketAddr::new(bed.host("be1").ipv4_address(SERVICE_SEGMENT), NEVER_ACCEPTING_PORT);
     let listener = bed.host("be1").run_in_namespace(|| TcpListener::bind(quiet)).unwrap();
     listener.set_nonblocking(true).unwrap();

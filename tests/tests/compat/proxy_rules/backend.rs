@@ -11,11 +11,12 @@ use std::sync::{Arc, Mutex, Weak};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use komainu_tests::RESPONSE_TIMEOUT;
+use komainu_tests::kit::Message;
 use nix::poll::{PollFd, PollFlags, poll};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::conversation::Reply;
-use super::http1::{describe_body, encode_with_body, header, read_body, read_head};
+use super::http1::{describe_body, encode_with_body};
 use super::sites::AUTH_PORT;
 
 /// How soon the thread notices that the backends were dropped.
@@ -75,27 +76,28 @@ fn serve(mut stream: &TcpStream, own: &BackendSocket, script: &Mutex<Script>) ->
     stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     let address = stream.local_addr()?;
     let mut reader = BufReader::new(stream);
-    let mut head = read_head(&mut reader)?;
+    let mut request = Message::read_head(&mut reader)?;
     if address.port() == AUTH_PORT {
-        head = sort_headers(&head);
+        request.head = sort_headers(&request.head);
     }
-    let body = read_body(&mut reader, &head)?.unwrap_or_default();
+    request.read_body(&mut reader)?;
 
     let mut script = script.lock().unwrap();
     script.received.push(format!(
-        "{} of {} received:\n{head}{}",
+        "{} of {} received:\n{}{}",
         own.backend,
         own.service,
-        describe_body(&body)
+        request.head,
+        describe_body(&request.body)
     ));
     let response = if address.port() == AUTH_PORT {
-        authentication_response(&head)
+        authentication_response(&request)
     } else if script.reply.closed_attempts > 0 {
         script.reply.closed_attempts -= 1;
         Vec::new()
     } else {
-        tunnel_response(&head)
-            .unwrap_or_else(|| scripted_response(&script.reply, &head, &own.backend, address))
+        tunnel_response(&request)
+            .unwrap_or_else(|| scripted_response(&script.reply, &request, &own.backend, address))
     };
     drop(script);
     stream.write_all(&response)
@@ -108,8 +110,8 @@ fn sort_headers(head: &str) -> String {
     lines.join("\r\n") + "\r\n\r\n"
 }
 
-fn authentication_response(head: &str) -> Vec<u8> {
-    let result = match header(head, "Cookie") {
+fn authentication_response(request: &Message) -> Vec<u8> {
+    let result = match request.header("Cookie") {
         Some(_) => "200 OK\r\nRemote-User: anna",
         None => "401 Unauthorized",
     };
@@ -117,20 +119,20 @@ fn authentication_response(head: &str) -> Vec<u8> {
 }
 
 /// Accepts every upgrade and every `CONNECT` request.
-fn tunnel_response(head: &str) -> Option<Vec<u8>> {
-    if head.starts_with("CONNECT ") {
+fn tunnel_response(request: &Message) -> Option<Vec<u8>> {
+    if request.method() == "CONNECT" {
         return Some(b"HTTP/1.1 200 OK\r\n\r\ntunnel".to_vec());
     }
-    let protocol = header(head, "Upgrade")?;
-    let key = header(head, "Sec-WebSocket-Key").unwrap_or_default();
+    let protocol = request.header("Upgrade")?;
+    let key = request.header("Sec-WebSocket-Key").unwrap_or_default();
     let proof =
         STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{WEBSOCKET_GUID}").as_bytes()));
     let headers = format!("Connection: upgrade\r\nUpgrade: {protocol}\r\nSec-WebSocket-Accept: {proof}");
     Some(format!("HTTP/1.1 101 Switching Protocols\r\n{headers}\r\n\r\ntunnel").into_bytes())
 }
 
-fn scripted_response(reply: &Reply, request_head: &str, name: &str, address: SocketAddr) -> Vec<u8> {
-    let authority = header(request_head, "Host").unwrap_or_default();
+fn scripted_response(reply: &Reply, request: &Message, name: &str, address: SocketAddr) -> Vec<u8> {
+    let authority = request.header("Host").unwrap_or_default();
     let mut head = String::new();
     if reply.has_early_hints {
         head += "HTTP/1.1 103 Early Hints\r\nLink: </app.css>; rel=preload\r\n\r\n";
@@ -146,7 +148,7 @@ fn scripted_response(reply: &Reply, request_head: &str, name: &str, address: Soc
         .replace("{address}", &address.ip().to_string())
         .replace("{port}", &address.port().to_string())
         .replace("{name}", name);
-    if request_head.starts_with("HEAD ") || matches!(reply.status, 204 | 304) {
+    if request.method() == "HEAD" || matches!(reply.status, 204 | 304) {
         return (head + "\r\n").into_bytes();
     }
     encode_with_body(&head, reply.body_length, reply.is_chunked)

@@ -29,6 +29,8 @@ pub struct Balancer<'a> {
     certificates: &'a Certificates,
     /// The token of the pending ACME challenge, and the response to it.
     challenge: Option<(String, String)>,
+    /// The CA keeps running, so that the challenge stays pending.
+    _authority: Option<AcmeServer>,
 }
 
 impl<'a> Balancer<'a> {
@@ -46,7 +48,7 @@ impl<'a> Balancer<'a> {
         cluster.append_node_config(NODE, &table).unwrap();
         cluster.start_all().unwrap();
         cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-        let balancer = Balancer { cluster, backends, certificates, challenge: None };
+        let balancer = Balancer { cluster, backends, certificates, challenge: None, _authority: None };
 
         let bundle = balancer.write_file("sites.pem", &certificates.server_bundle);
         balancer.run(&["certificate", "add", "sites", &bundle]);
@@ -79,6 +81,7 @@ impl<'a> Balancer<'a> {
             entry.map(|(token, response)| (token.to_owned(), response.to_owned())).ok_or(maps)
         });
         self.challenge = Some(challenge.unwrap());
+        self._authority = Some(authority);
     }
 
     pub fn haproxy_version(&self) -> String {

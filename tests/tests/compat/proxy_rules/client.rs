@@ -4,14 +4,11 @@ use std::io::{self, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 
-use komainu_tests::RESPONSE_TIMEOUT;
 use komainu_tests::http_service::issue_pem_bundle;
+use komainu_tests::kit::{Client, tls};
 use komainu_tests::pki::CertificateAuthority;
 use rustls::client::Resumption;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use socket2::{Domain, Socket, Type};
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use super::conversation::{ConnectionSettings, Protocol, Request, TlsSettings};
 use super::http1::{self, Response};
@@ -22,40 +19,30 @@ use super::sites::MAIN_HOST;
 pub struct Certificates {
     pub ca_pem: String,
     pub server_bundle: String,
-    anonymous_client: ClientConfig,
-    known_client: ClientConfig,
+    anonymous_client: Arc<ClientConfig>,
+    known_client: Arc<ClientConfig>,
 }
 
 impl Certificates {
     pub fn new() -> Certificates {
         let authority = CertificateAuthority::new("web authority");
         let ca_pem = authority.certificate_pem();
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes()).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder =
-            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let builder = builder.with_root_certificates(roots);
-        let client = authority.issue("anna", "anna.example.com");
-        let chain = vec![CertificateDer::from_pem_slice(client.cert.as_bytes()).unwrap()];
-        let key = PrivateKeyDer::from_pem_slice(client.key.as_bytes()).unwrap();
         Certificates {
-            ca_pem,
             server_bundle: issue_pem_bundle(&authority, "sites", "*.example.com"),
-            anonymous_client: builder.clone().with_no_client_auth(),
-            known_client: builder.with_client_auth_cert(chain, key).unwrap(),
+            anonymous_client: tls::trusting(&ca_pem),
+            known_client: tls::trusting_and_presenting(&ca_pem, &authority.issue("anna", "anna.example.com")),
+            ca_pem,
         }
     }
 
     fn tls_client(&self, settings: &TlsSettings, protocol: Protocol) -> ClientConnection {
         let config =
             if settings.has_client_certificate { &self.known_client } else { &self.anonymous_client };
-        let mut config = config.clone();
+        let mut config = ClientConfig::clone(config);
         config.resumption = Resumption::disabled();
         config.enable_sni = settings.server_name.is_some();
         config.alpn_protocols = vec![if protocol == Protocol::Http2 { "h2" } else { "http/1.1" }.into()];
-        let name = settings.server_name.as_deref().unwrap_or(MAIN_HOST).to_owned();
-        ClientConnection::new(Arc::new(config), ServerName::try_from(name).unwrap()).unwrap()
+        tls::client_connection(&Arc::new(config), settings.server_name.as_deref().unwrap_or(MAIN_HOST))
     }
 }
 
@@ -96,14 +83,8 @@ impl Connection {
         settings: &ConnectionSettings,
         certificates: &Certificates,
     ) -> io::Result<Connection> {
-        let target = SocketAddr::new(vip, settings.port);
-        let socket = Socket::new(Domain::for_address(target), Type::STREAM, None)?;
-        socket.bind(&SocketAddr::new(settings.source, 0).into())?;
-        socket.connect_timeout(&target.into(), RESPONSE_TIMEOUT)?;
-        socket.set_tcp_nodelay(true)?;
-        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        socket.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-        let mut socket = LenientSocket(socket.into());
+        let client = Client::new(SocketAddr::new(vip, settings.port)).source(settings.source);
+        let mut socket = LenientSocket(client.tcp_socket()?);
         socket.write_all(settings.proxy_header.as_deref().unwrap_or_default().as_bytes())?;
         let stream: Box<dyn Stream> = match &settings.tls {
             Some(tls) => Box::new(StreamOwned::new(certificates.tls_client(tls, settings.protocol), socket)),

@@ -1,8 +1,10 @@
-//! Reads and writes HTTP/1 messages, without validating them.
+//! Exchanges HTTP/1 messages, without validating them.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hasher};
 use std::io::{self, BufRead, BufReader, Read, Write};
+
+use komainu_tests::kit::Message;
 
 use super::conversation::{Protocol, Request};
 
@@ -42,44 +44,6 @@ pub fn encode_with_body(head: &str, length: usize, is_chunked: bool) -> Vec<u8> 
     [start.as_bytes(), &body, b"\r\n0\r\n\r\n"].concat()
 }
 
-/// Reads the first line and the headers.
-pub fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        if reader.read_until(b'\n', &mut head)? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(String::from_utf8_lossy(&head).into_owned())
-}
-
-pub fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
-    let mut fields = head.lines().skip(1).filter_map(|line| line.split_once(':'));
-    fields.find(|(own, _)| own.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
-}
-
-/// Reads the body that `head` announces. Returns `None` if it announces none.
-pub fn read_body(reader: &mut impl BufRead, head: &str) -> io::Result<Option<Vec<u8>>> {
-    let mut body = Vec::new();
-    if header(head, "Transfer-Encoding").is_none() {
-        let Some(length) = header(head, "Content-Length") else { return Ok(None) };
-        body.resize(length.parse().map_err(io::Error::other)?, 0);
-        reader.read_exact(&mut body)?;
-        return Ok(Some(body));
-    }
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line)?;
-        let length = usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
-        let mut chunk = vec![0; length + 2];
-        reader.read_exact(&mut chunk)?;
-        if length == 0 {
-            return Ok(Some(body));
-        }
-        body.extend(&chunk[..length]);
-    }
-}
-
 /// Sends `request` for `target`, and reads the response.
 pub fn exchange(
     stream: &mut BufReader<impl Read + Write>,
@@ -103,30 +67,27 @@ pub fn exchange(
 
 fn read_response(stream: &mut impl BufRead, request: &Request, is_old: bool) -> io::Result<Response> {
     let mut text = String::new();
-    let mut head = read_head(stream)?;
-    while &head[9..12] == "103" {
-        text += &head;
-        head = read_head(stream)?;
+    let mut response = Message::read_head(stream)?;
+    while response.status() == 103 {
+        text += &response.head;
+        response = Message::read_head(stream)?;
     }
-    let status = &head[9..12];
-    let is_tunnel = status == "101" || (request.method == "CONNECT" && status.starts_with('2'));
-    let announced_body = match status {
-        _ if is_tunnel => None,
-        _ if request.method == "HEAD" => Some(Vec::new()),
-        "204" | "304" => Some(Vec::new()),
-        _ => read_body(stream, &head)?,
+    let has_known_length = match response.status() {
+        101 => false,
+        200..300 if request.method == "CONNECT" => false,
+        _ if request.method == "HEAD" => true,
+        204 | 304 => true,
+        _ => response.read_body(stream)?,
     };
-    let connection = header(&head, "Connection").unwrap_or_default().to_ascii_lowercase();
+    if !has_known_length {
+        // A reset ends the body as well as a close does.
+        let _ = stream.read_to_end(&mut response.body);
+    }
+    let connection = response.header("Connection").unwrap_or_default().to_ascii_lowercase();
     let asked_to_close = request.header("Connection") == Some("close");
-    let ends_connection = announced_body.is_none()
+    let ends_connection = !has_known_length
         || asked_to_close
         || connection == "close"
         || (is_old && connection != "keep-alive");
-    let body = announced_body.unwrap_or_else(|| {
-        let mut rest = Vec::new();
-        // A reset ends the body as well as a close does.
-        let _ = stream.read_to_end(&mut rest);
-        rest
-    });
-    Ok(Response { text: text + &head + &describe_body(&body), ends_connection })
+    Ok(Response { text: text + &response.head + &describe_body(&response.body), ends_connection })
 }

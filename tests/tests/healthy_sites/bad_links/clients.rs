@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use komainu_lab::Lab;
 use komainu_lab::topology::addr;
+use komainu_tests::kit::Rng;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 
 use super::servers::Request;
 use super::site::Site;
-use crate::rng::Rng;
 
 pub const CLIENT_HOST: &str = "far";
 /// No connection begins after this time.

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use etherparse::{SlicedPacket, TransportSlice};
 use komainu_lab::Lab;
+use komainu_tests::kit::Rng;
 use nix::poll::{PollFd, PollFlags, poll};
 use socket2::Socket;
 
 use super::site::{LinkFaults, Site};
-use crate::rng::Rng;
 use crate::wire::{MAX_FRAME_BYTES, open_port};
 
 pub const LINK_HOST: &str = "link";

@@ -5,9 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use komainu_lab::Host;
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT};
+use komainu_tests::kit::Rng;
 use komainu_tests::vip;
-
-use crate::rng::Rng;
 
 pub const SERVICE_PORT: u16 = 9000;
 const MODES: [&str; 4] = ["nat", "dsr", "nat-transparent", "tunnel"];

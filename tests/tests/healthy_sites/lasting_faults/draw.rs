@@ -1,8 +1,9 @@
 //! Draws a site with a lasting fault from a seed.
 
+use komainu_tests::kit::Rng;
+
 use super::site::{Fault, Group, Machine, Site};
 use crate::model::{HealthCheck, Mode};
-use crate::rng::Rng;
 
 /// This many consecutive seeds have every kind of fault in every mode.
 pub const SEED_CYCLE: u64 = (KINDS.len() * Mode::ALL.len()) as u64;

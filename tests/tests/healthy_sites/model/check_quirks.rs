@@ -1,8 +1,9 @@
 //! Draws the sites whose main quirk is aimed at the health check.
 
+use komainu_tests::kit::Rng;
+
 use super::draw::{Kind, draw_config, draw_quirk};
 use super::{HealthCheck, Mode, Quirk, Scheduler, Scope, Site};
-use crate::rng::Rng;
 
 /// One in this many seeds has such a site. They are even seeds, whose other quirks still all occur.
 const SEEDS_PER_SITE: u64 = 4;
@@ -40,7 +41,7 @@ impl Site {
 }
 
 fn draw_site(seed: u64) -> Site {
-    let rng = &mut Rng::new(Rng::new(seed).next());
+    let rng = &mut Rng::new(Rng::new(seed).next_u64());
     let turn = (seed / SEEDS_PER_SITE) as usize;
     let kind = CHECK_KINDS[turn % CHECK_KINDS.len()];
     let mode = Mode::ALL[turn % Mode::ALL.len()];
@@ -50,7 +51,7 @@ fn draw_site(seed: u64) -> Site {
         check: if affects_tcp_check && rng.one_in_n_chance(2) { HealthCheck::Tcp } else { HealthCheck::Http },
         quirks: vec![draw_check_quirk(rng, kind), Quirk::OpenSessions],
         visits_per_second: rng.choose(&[2, 6, 12, 20]),
-        traffic_seed: rng.next(),
+        traffic_seed: rng.next_u64(),
     };
     site.config.response_ms = None;
     if site.withdraws_first_backend() {

@@ -5,11 +5,12 @@
 
 use std::ops::Range;
 
+use komainu_tests::kit::Rng;
+
 use super::schedule::{BANNED_USER, TRAFFIC_MS};
 use super::{
     Config, HealthCheck, Mode, Packet, PacketChoice, Quirk, Refusal, Scheduler, Scope, Side, Site, Stickiness,
 };
-use crate::rng::Rng;
 
 /// More quirks would make a finding hard to attribute.
 const MAX_QUIRKS: usize = 3;
@@ -147,7 +148,7 @@ impl Site {
     /// Draws a site with the default health check, whose quirks are aimed at the clients' traffic.
     pub fn from_seed(seed: u64) -> Site {
         // Consecutive seeds give `Rng` the same sequence shifted by one, so the seed is scrambled first.
-        let rng = &mut Rng::new(Rng::new(seed).next());
+        let rng = &mut Rng::new(Rng::new(seed).next_u64());
         let (main_kind, mode) = main_kind_and_mode(seed);
         let kinds = draw_kinds(rng, main_kind, mode);
         let mut site = Site {
@@ -155,7 +156,7 @@ impl Site {
             check: HealthCheck::Tcp,
             quirks: Vec::new(),
             visits_per_second: rng.choose(&[2, 6, 12, 20]),
-            traffic_seed: rng.next(),
+            traffic_seed: rng.next_u64(),
         };
         if kinds.contains(&Kind::RateLimit) {
             site.visits_per_second = RATE_LIMITED_VISITS_PER_BACKEND * site.config.active_backends() as u64;

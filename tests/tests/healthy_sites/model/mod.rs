@@ -9,7 +9,7 @@ pub mod schedule;
 use std::fmt;
 use std::ops::Range;
 
-use crate::rng::Rng;
+use komainu_tests::kit::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {

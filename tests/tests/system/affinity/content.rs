@@ -1,8 +1,8 @@
 //! A URL parameter, a header, the application's cookie and the RDP routing token select the backend.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, TcpStream};
+use std::io;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use komainu_lab::Lab;
@@ -10,7 +10,8 @@ use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, http_service, vip, with_tolerant_health_checks};
+use komainu_tests::kit::{Behaviour, Reply, Request};
+use komainu_tests::{TestBed, http_service, vip, with_tolerant_health_checks};
 
 use super::{kill_owner, wait_for_entries_to_be_copied};
 
@@ -42,35 +43,22 @@ fn site_config(lab: &Lab, extra: &str) -> ClusterConfigBuilder {
 fn start_applications(bed: &mut TestBed) {
     static SESSIONS: AtomicU32 = AtomicU32::new(0);
     for name in BACKENDS {
-        http_service::start_http_backend(bed.host(name), APPLICATION_PORT, move |head| {
-            let cookie = match head.contains("saplb_") {
-                true => String::new(),
-                false => {
-                    format!("Set-Cookie: saplb_*=s{}; Path=/\r\n", SESSIONS.fetch_add(1, Ordering::Relaxed))
-                }
-            };
-            Some(format!("HTTP/1.1 200 OK\r\n{cookie}Connection: close\r\nContent-Length: 3\r\n\r\n{name}"))
+        let application = Behaviour::http(move |request| {
+            if request.head.contains("saplb_") {
+                return Reply::ok(name);
+            }
+            let session = SESSIONS.fetch_add(1, Ordering::Relaxed);
+            Reply::ok(name).header(&format!("Set-Cookie: saplb_*=s{session}; Path=/"))
         });
+        bed.serve(name, APPLICATION_PORT, application);
     }
 }
 
-fn send(bed: &TestBed, port: u16, request: &[u8]) -> io::Result<BufReader<TcpStream>> {
-    let mut stream = bed
-        .client()
-        .run_in_namespace(|| TcpStream::connect_timeout(&(vip(0), port).into(), RESPONSE_TIMEOUT))?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.write_all(request)?;
-    Ok(BufReader::new(stream))
-}
-
 /// A request: its port, its path, and a header.
-type Request = (u16, String, String);
+type Visit = (u16, String, String);
 
-fn get(bed: &TestBed, (port, path, header): &Request) -> io::Result<String> {
-    let (request, mut response) =
-        (format!("GET {path} HTTP/1.1\r\nHost: a\r\n{header}\r\nConnection: close\r\n\r\n"), String::new());
-    send(bed, *port, request.as_bytes())?.read_to_string(&mut response)?;
-    Ok(response)
+fn get(bed: &TestBed, (port, path, header): &Visit) -> io::Result<String> {
+    Ok(bed.vip_client(*port).send(Request::get(path).header(header))?.to_string())
 }
 
 fn backend_of(response: &str) -> String {
@@ -83,10 +71,10 @@ fn connect_desktop(bed: &TestBed, cookie: &str) -> String {
     let request =
         [&[3, 0, 0, len, len - 5, 0xe0, 0, 0, 0, 0, 0], cookie.as_bytes(), &[1, 0, 8, 0, 3, 0, 0, 0]]
             .concat();
-    let (mut name, began) = (String::new(), std::time::Instant::now());
-    send(bed, RDP_PORT, &request).unwrap().read_line(&mut name).unwrap();
+    let began = std::time::Instant::now();
+    let name = bed.vip_client(RDP_PORT).open_with(&request).unwrap().next_line().unwrap();
     assert!(began.elapsed().as_secs() < 5, "the proxy has waited for a token");
-    name.trim().to_owned()
+    name
 }
 
 fn assert_routing_tokens_are_followed(bed: &TestBed) {

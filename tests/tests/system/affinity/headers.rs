@@ -9,6 +9,7 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::http_service::{self, curl};
+use komainu_tests::kit::{Behaviour, Message, Reply};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, vip, with_tolerant_health_checks};
 
@@ -26,11 +27,11 @@ const APPLICATION_PORT: u16 = 9000;
 const AUTH_PORT: u16 = 4180;
 
 /// Redirects to the value of the header `X-To`, or else echoes the request's head.
-fn respond(head: &str) -> Option<String> {
-    let redirect = |to| {
-        format!("HTTP/1.1 302 Found\r\nLocation: {to}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
-    };
-    Some(head.lines().find_map(|line| line.strip_prefix("x-to: ")).map_or(head.to_owned(), redirect))
+fn respond(request: &Message) -> Reply {
+    match request.header("x-to") {
+        Some(to) => Reply::status(302).header(&format!("Location: {to}")),
+        None => Reply::ok(&request.head),
+    }
 }
 
 fn site_config(lab: &Lab, client_ca: &str) -> ClusterConfigBuilder {
@@ -141,10 +142,9 @@ fn request_protected_sites(bed: &TestBed) -> Result<(), String> {
 fn redirects_certificates_and_authentication_work_on_both_balancers() {
     let authority = CertificateAuthority::new("card authority");
     let start_application = |bed: &mut TestBed| {
-        http_service::start_http_backend(bed.host("be1"), APPLICATION_PORT, respond);
-        http_service::start_http_backend(bed.client(), 80, respond);
-        let is_healthy = |_: &str| Some("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_owned());
-        http_service::start_http_backend(bed.client(), BACKEND_HTTP_PORT, is_healthy);
+        bed.serve("be1", APPLICATION_PORT, Behaviour::http(respond));
+        bed.serve("client", 80, Behaviour::http(respond));
+        bed.serve("client", BACKEND_HTTP_PORT, Behaviour::always(Reply::ok("")));
     };
     let (mut bed, _) = http_service::start_cluster(&HOSTS, start_application, |lab| {
         site_config(lab, &authority.certificate_pem())

@@ -1,8 +1,8 @@
 //! One client reaches one machine over HTTPS, TCP and UDP.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use komainu_lab::Lab;
@@ -10,11 +10,11 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT};
-use komainu_tests::http_service::{self, tls_client};
+use komainu_tests::http_service;
 use komainu_tests::iproute::ip_batch;
+use komainu_tests::kit::{Client, Request, tls};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
-use socket2::{Domain, Socket, Type};
+use komainu_tests::{TestBed, vip, with_tolerant_health_checks};
 
 use super::{kill_owner, wait_for_entries_to_be_copied};
 
@@ -86,32 +86,16 @@ fn start_site(has_persistence: bool) -> (TestBed, CertificateAuthority) {
 
 /// Returns the machine that a client reaches through one of [`SERVICES`].
 fn reach(authority: &CertificateAuthority, client: u16, service: usize) -> io::Result<String> {
-    let (from, vip) = (SocketAddr::new(client_address(client), 0), vip(family(client)));
-    let mut text = String::new();
-    if service == 3 {
-        let (socket, mut reply) = (UdpSocket::bind(from)?, [0; 64]);
-        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        socket.send_to(b"12345678", (vip, FORWARDED_PORT))?;
-        let len = socket.recv(&mut reply)?;
-        return Ok(String::from_utf8_lossy(&reply[8..len]).into_owned());
+    let port = [443, PROXIED_PORT, FORWARDED_PORT, FORWARDED_PORT][service];
+    let client = Client::new((vip(family(client)), port).into()).source(client_address(client));
+    match service {
+        0 => {
+            let client = client.tls(&tls::trusting(&authority.certificate_pem()), HOST);
+            Ok(client.send(Request::get("/").host(HOST))?.text().trim_end().to_owned())
+        }
+        3 => Ok(String::from_utf8_lossy(&client.query(b"12345678")?[8..]).into_owned()),
+        _ => Ok(client.open_session()?.greeting),
     }
-    let socket = Socket::new(Domain::for_address(from), Type::STREAM, None)?;
-    socket.bind(&from.into())?;
-    socket.connect_timeout(
-        &SocketAddr::new(vip, [443, PROXIED_PORT, FORWARDED_PORT][service]).into(),
-        RESPONSE_TIMEOUT,
-    )?;
-    let stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.set_nodelay(true)?;
-    if service > 0 {
-        BufReader::new(stream).read_line(&mut text)?;
-    } else {
-        let mut tls = rustls::StreamOwned::new(tls_client(authority, HOST), stream);
-        write!(tls, "GET / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n")?;
-        tls.read_to_string(&mut text)?;
-    }
-    Ok(text.trim_end().rsplit('\n').next().unwrap_or_default().to_owned())
 }
 
 /// Lets each client use `count` services, starting with a different one, and returns its only machine.

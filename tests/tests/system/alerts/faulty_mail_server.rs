@@ -1,9 +1,8 @@
 //! A faulty mail server must not exhaust the daemon's memory or cause a panic.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::Write;
 
-use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
+use komainu_tests::kit::{Behaviour, Connection};
 use komainu_tests::{TestBed, TestCpuDemand};
 
 const MB: usize = 1 << 20;
@@ -13,22 +12,21 @@ const OVERSIZED_RESPONSE_BYTES: usize = 200 * MB;
 /// How much the daemon's peak memory may grow.
 const MAX_MEMORY_GROWTH_BYTES: usize = 32 * MB;
 
-fn flood_with_text(mut stream: &TcpStream, text: &str) -> std::io::Result<()> {
+fn flood_with_text(stream: &mut Connection, text: &str) -> std::io::Result<()> {
     let block = text.repeat(MB / text.len());
     (0..OVERSIZED_RESPONSE_BYTES / MB).try_for_each(|_| stream.write_all(block.as_bytes()))
 }
 
-fn send_huge_line(mut stream: &TcpStream) -> std::io::Result<()> {
+fn send_huge_line(stream: &mut Connection) -> std::io::Result<()> {
     stream.write_all(b"220 ")?;
     flood_with_text(stream, "x")
 }
 
 /// Responds to EHLO with a blank line among the extensions, and rejects the next command.
-fn send_blank_ehlo_line(mut stream: &TcpStream) -> std::io::Result<()> {
+fn send_blank_ehlo_line(stream: &mut Connection) -> std::io::Result<()> {
     stream.write_all(b"220 test\r\n")?;
     let responses = ["250-test\r\n250- \r\n250 8BITMIME\r\n", "550 sender rejected\r\n", "221 bye\r\n"];
-    let commands = BufReader::new(stream).lines();
-    responses.iter().zip(commands).try_for_each(|(response, _)| stream.write_all(response.as_bytes()))
+    responses.iter().try_for_each(|response| stream.next_line().and_then(|_| stream.send(response)))
 }
 
 fn peak_memory_bytes(bed: &TestBed) -> usize {
@@ -40,7 +38,7 @@ fn peak_memory_bytes(bed: &TestBed) -> usize {
 
 #[test]
 fn faulty_mail_server_causes_an_error_in_bounded_memory() {
-    type ConnectionHandler = fn(&TcpStream) -> std::io::Result<()>;
+    type ConnectionHandler = fn(&mut Connection) -> std::io::Result<()>;
     let rows: [(&str, ConnectionHandler, &str); 2] = [
         ("huge-line", send_huge_line, "too large"),
         ("blank-ehlo-line", send_blank_ehlo_line, "sender rejected"),
@@ -48,15 +46,8 @@ fn faulty_mail_server_causes_an_error_in_bounded_memory() {
     let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
     let mut failed_rows = Vec::new();
     for (name, server, expected) in rows {
-        let listener = bed.host("lb1").run_in_namespace(|| TcpListener::bind("127.0.0.1:0")).unwrap();
-        let url = format!("smtp://{}", listener.local_addr().unwrap());
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
-                stream.set_write_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
-                let _ = server(&stream);
-            }
-        });
+        let server = bed.serve_at("lb1", ([127, 0, 0, 1], 0).into(), Behaviour::tcp(server));
+        let url = format!("smtp://{}", server.address());
         let before = peak_memory_bytes(&bed);
         let add = ["alert", "add", name, &url, "--from", "lb@example.com", "--to", "ops@example.com"];
         bed.cluster.cli_expect_success("lb1", &add).unwrap();

@@ -24,8 +24,7 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
     second.links[0] = dual_stack_link(SERVICE_SEGMENT, 0, second_rack_addresses(addr::node_ip_host_part(2)));
     second.routes = gateway.map(RouteSpec::default_via).to_vec();
     let mut bed = TestBed::new_stopped(TestCpuDemand::MostlyIdle, topology);
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
 
     let backend = bed.host("be1").ipv4_address(SERVICE_SEGMENT);
     let snat = addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];

@@ -1,7 +1,5 @@
 //! What `status`, `failures`, `flows`, `trace` and the verdict say about clients that fail.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -10,6 +8,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Sta
 use komainu_lab::standard;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::http_service::{self, curl, https_service};
+use komainu_tests::kit::Client;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestCpuDemand, vip};
 use nix::sys::signal::Signal;
@@ -91,8 +90,8 @@ fn proxied_connections_are_listed_traced_and_awaited_by_a_node_drain() {
     });
     let owner = site.bed.wait_for_owner();
     http_service::wait_until_owner_proxies_locally(&site.bed, "db", vip(0));
-    let mut session = site.bed.client().run_in_namespace(|| TcpStream::connect(site.address("db"))).unwrap();
-    let client = session.local_addr().unwrap().to_string();
+    let mut session = Client::new(site.address("db")).on(site.bed.client()).connect().unwrap();
+    let client = session.socket().local_addr().unwrap().to_string();
     let flow = wait_for("the session", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let flows = json(&site, &["flows", "--client", "192.0.2.10", "--service", "db"]);
         let found = flows
@@ -117,9 +116,8 @@ fn proxied_connections_are_listed_traced_and_awaited_by_a_node_drain() {
         site.bed.wait_for_owner_other_than(&owner);
         std::thread::sleep(Duration::from_secs(5));
         let has_returned_early = has_returned.load(Ordering::SeqCst);
-        session.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-        let mut response = String::new();
-        session.read_to_string(&mut response).unwrap();
+        session.send("GET / HTTP/1.1\r\n\r\n").unwrap();
+        let response = session.read_until_closed().unwrap();
         drop(session);
         assert!(!has_returned_early && response.ends_with(flow["backend"].as_str().unwrap()), "{response}");
     });

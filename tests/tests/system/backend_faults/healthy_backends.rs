@@ -1,8 +1,6 @@
 //! The passive checks leave backends alone that are slow or fail only one client, and the connections
 //! that they move last.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -10,6 +8,7 @@ use komainu_lab::cluster::document::{Service, http_check_toml};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::TestCpuDemand;
+use komainu_tests::kit::Client;
 use komainu_tests::nftables::load_nftables_rules;
 
 use super::client::{Action, Clients};
@@ -111,8 +110,9 @@ fn connections_survive_a_lost_or_refused_syn_and_then_the_idle_timeout_and_a_res
          priority 0; {syn} tcp sport != @seen add @seen {{ tcp sport }} drop; }}; }}"
     );
     load_nftables_rules(site.bed.host("bi2"), &lose_first).unwrap();
-    let connect =
-        || site.bed.client().run_in_namespace(|| TcpStream::connect(site.address("transparent")).unwrap());
+    let client =
+        Client::new(site.address("transparent")).on(site.bed.client()).timeout(CLUSTER_STATE_WAIT_TIMEOUT);
+    let connect = || client.connect().unwrap();
     let streams =
         std::thread::scope(|scope| [(); 24].map(|()| scope.spawn(connect)).map(|t| t.join().unwrap()));
     sleep(Duration::from_secs(3));
@@ -129,11 +129,8 @@ fn connections_survive_a_lost_or_refused_syn_and_then_the_idle_timeout_and_a_res
     })
     .unwrap();
     let responses = streams.map(|mut stream| {
-        let mut response = String::new();
-        stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
-        let result =
-            stream.write_all(b"GET / HTTP/1.1\r\n\r\n").and_then(|()| stream.read_to_string(&mut response));
-        result.map(|_| response).map_err(|error| error.to_string())
+        let result = stream.send("GET / HTTP/1.1\r\n\r\n").and_then(|()| stream.read_until_closed());
+        result.map_err(|error| error.to_string())
     });
     assert!(
         responses.iter().all(|r| r.as_ref().is_ok_and(|text| text.starts_with("HTTP/1.1 200"))),

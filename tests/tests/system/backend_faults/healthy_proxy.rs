@@ -1,7 +1,5 @@
 //! The proxy's retries, reloads and log leave healthy backends and their clients alone.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -11,6 +9,7 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::http_service::{proxy_pids, wait_until_owner_proxies_locally};
+use komainu_tests::kit::Client;
 use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
 
@@ -30,15 +29,9 @@ fn start_website(http: &str) -> Site {
 
 /// Sends a request from a new client, and returns the whole response.
 fn send(site: &Site, request: &str, headers: &str) -> String {
-    site.bed.client().run_in_namespace(|| {
-        let (mut stream, mut response) = (TcpStream::connect(site.address("web")).unwrap(), String::new());
-        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-        let text =
-            format!("{request} HTTP/1.1\r\n{headers}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-        stream.write_all(text.as_bytes()).unwrap();
-        stream.read_to_string(&mut response).unwrap();
-        response
-    })
+    let client = Client::new(site.address("web")).on(site.bed.client()).timeout(Duration::from_secs(30));
+    let text = format!("{request} HTTP/1.1\r\n{headers}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    client.send_raw(&text).unwrap()
 }
 
 /// Sends ten requests at once while the firewalls of `hosts` apply `action` to all packets for `outage`.

@@ -10,6 +10,7 @@ use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 use super::client::{Action, Clients};
 use super::server::{BACKEND_PORT, FaultyServer};
+use crate::metrics::enable_metrics;
 
 /// The hosts and segments of the backends that the tests break. The second serves `nat-transparent`.
 pub const VICTIMS: [(&str, &str); 2] = [("be1", SERVICE_SEGMENT), ("bi1", INSIDE_SEGMENT)];
@@ -51,10 +52,7 @@ impl Site {
         )];
         topology.hosts.push(spare);
         let mut bed = TestBed::new_stopped(demand, topology);
-        for node in ["lb1", "lb2"] {
-            let table = format!("[metrics]\nlisten = \"{}\"\n", crate::flow_sync::METRICS_ADDRESS);
-            bed.cluster.append_node_config(node, &table).unwrap();
-        }
+        enable_metrics(&bed, &["lb1", "lb2"]);
         let others = [
             ("be2", SERVICE_SEGMENT),
             ("be3", SERVICE_SEGMENT),
@@ -105,9 +103,7 @@ impl Site {
     }
 
     pub fn restart_victims(&mut self) {
-        for (server, (host, _)) in self.servers.iter_mut().zip(VICTIMS) {
-            server.restart(self.bed.host(host));
-        }
+        self.servers[..VICTIMS.len()].iter_mut().for_each(FaultyServer::restart);
     }
 
     /// Makes the victims' hosts silent, or lets them answer again.

@@ -2,20 +2,21 @@
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
-use komainu_tests::{TestBed, vip};
+use komainu_tests::kit::Session;
+use komainu_tests::{TestBed, topology_with_backends, vip};
 
-use super::{EchoConnection, service_status, unstarted_long_lease_test_bed, wait_until_served_by};
+use super::{service_status, wait_until_served_by};
 
 /// The name, port and mode of each service that does not fail back.
 const SERVICES_WITHOUT_FAILBACK: [(&str, u16, &str); 3] =
     [("dsr", ECHO_PORT, "dsr"), ("nat", 8, "nat"), ("proxy", 9, "tcp")];
 const FAILBACK_PORT: u16 = 10;
 
-fn wait_until_closed(sessions: &mut [EchoConnection], what: &str) {
+fn wait_until_closed(sessions: &mut [Session], what: &str) {
     wait_for(
         &format!("the connections of {what} to be closed"),
         CLUSTER_STATE_WAIT_TIMEOUT,
-        || match sessions.iter_mut().map(EchoConnection::is_working).filter(|works| *works).count() {
+        || match sessions.iter_mut().map(Session::is_working).filter(|works| *works).count() {
             0 => Ok(()),
             open => Err(format!("{open} are open")),
         },
@@ -33,7 +34,7 @@ fn wait_for_health_state(bed: &TestBed, state: &str) {
 
 #[test]
 fn one_backend_takes_all_connections_through_failures_drains_and_a_failover() {
-    let mut bed = unstarted_long_lease_test_bed(3);
+    let mut bed = TestBed::with_long_leases(topology_with_backends(3));
     bed.form_cluster(|lab| {
         let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         for (name, port, mode) in
@@ -83,10 +84,7 @@ fn one_backend_takes_all_connections_through_failures_drains_and_a_failover() {
     }
     served_by(&bed, "be1");
     for (sessions, (name, ..)) in on_second.iter_mut().zip(SERVICES_WITHOUT_FAILBACK) {
-        assert!(
-            sessions.iter_mut().all(EchoConnection::is_working),
-            "the drain closed a connection of {name}"
-        );
+        assert!(sessions.iter_mut().all(Session::is_working), "the drain closed a connection of {name}");
         // When the drained backend is enabled again, it becomes a backup, because another backend
         // is now active. The balancer must then close the backup's connections.
         bed.cluster.cli_expect_success("lb1", &["backend", "enable", &format!("{name}/be2")]).unwrap();

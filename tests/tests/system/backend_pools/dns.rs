@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_tests::{TestBed, vip};
+use komainu_tests::kit::Session;
+use komainu_tests::{TestBed, topology_with_backends, vip};
 
 use super::name_server::{NameServer, Records};
-use super::{EchoConnection, service_status, unstarted_long_lease_test_bed, wait_until_served_by};
+use super::{service_status, wait_until_served_by};
 
 const BACKEND_HOST_NAMES: [&str; 10] =
     ["be1", "be2", "be3", "be4", "be5", "be6", "be7", "be8", "be9", "be10"];
@@ -36,7 +37,7 @@ struct DnsFixture {
 
 impl DnsFixture {
     fn start() -> DnsFixture {
-        let mut bed = unstarted_long_lease_test_bed(10);
+        let mut bed = TestBed::with_long_leases(topology_with_backends(10));
         let name_servers = ["lb1", "lb2"].map(|node| NameServer::start(&mut bed, node));
         let pool = |name: &str| format!("backend_dns = \"{name}\"");
         let named = |name: &str, count: usize| {
@@ -60,8 +61,7 @@ impl DnsFixture {
             service.extra_toml = format!("scheduler = \"round_robin\"\n{backends}");
             document = document.with_service(service);
         }
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         DnsFixture { test_bed: bed, name_servers, document: document.to_toml() }
     }
 
@@ -103,7 +103,7 @@ impl DnsFixture {
 
     /// Publishes all DNS records and applies the cluster configuration. Returns open connections to
     /// the backends, which must survive the rest of the test.
-    fn populate_backend_pools(&self) -> Vec<EchoConnection> {
+    fn populate_backend_pools(&self) -> Vec<Session> {
         self.publish_records(
             "partial.test",
             &Records::ThreeRandomAddresses(self.host_addresses(&BACKEND_HOST_NAMES)),
@@ -129,9 +129,10 @@ impl DnsFixture {
         let mut sessions =
             wait_until_served_by(&self.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &BACKEND_HOST_NAMES);
         self.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-        sessions.extend(
-            (0..30).map(|_| EchoConnection::open(&self.test_bed, PARTIAL_DNS_HOSTNAME_SERVICE_PORT).unwrap()),
-        );
+        sessions
+            .extend((0..30).map(|_| {
+                self.test_bed.vip_client(PARTIAL_DNS_HOSTNAME_SERVICE_PORT).open_session().unwrap()
+            }));
         for port in [FAILING_POOL_PORT, SHRINKING_DNS_SERVICE_PORT] {
             sessions.extend(wait_until_served_by(&self.test_bed, port, &["be1", "be2"]));
         }
@@ -139,7 +140,7 @@ impl DnsFixture {
         // service's second backend in the middle of the first batch.
         wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be5", "be6"]);
         let weighted = wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be5", "be6"]);
-        let heavier = weighted.iter().filter(|session| session.backend == "be5").count();
+        let heavier = weighted.iter().filter(|session| session.greeting == "be5").count();
         assert!((13..=17).contains(&heavier), "weight 3 of 4 got {heavier} of 20 connections");
         sessions.extend(weighted);
         sessions
@@ -148,7 +149,7 @@ impl DnsFixture {
     /// Changes the DNS records of all test services at once, so that the test waits only once for
     /// the changes. One change removes a backend from the pool `scaled`. Returns connections that
     /// were opened to that pool before the removal.
-    fn change_dns_records(&self) -> Vec<EchoConnection> {
+    fn change_dns_records(&self) -> Vec<Session> {
         let before = wait_until_served_by(&self.test_bed, CHANGING_BACKEND_POOL_PORT, &["be1", "be2"]);
         // The first balancer normally proposes all DNS changes to the cluster. Its lookups fail
         // here, so the second balancer must propose them.
@@ -176,8 +177,8 @@ impl DnsFixture {
 }
 
 #[track_caller]
-fn assert_sessions_alive(sessions: &mut [EchoConnection]) {
-    let broken = sessions.iter_mut().map(EchoConnection::is_working).filter(|works| !works).count();
+fn assert_sessions_alive(sessions: &mut [Session]) {
+    let broken = sessions.iter_mut().map(Session::is_working).filter(|works| !works).count();
     assert_eq!(broken, 0, "of {} connections", sessions.len());
 }
 

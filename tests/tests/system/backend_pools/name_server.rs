@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
 use komainu_tests::TestBed;
+use komainu_tests::kit::Behaviour;
 
 const TYPE_A: u16 = 1;
 const TYPE_AAAA: u8 = 28;
@@ -37,7 +37,7 @@ pub(super) enum Records {
 
 type Zone = Mutex<BTreeMap<&'static str, Records>>;
 
-/// A running name server. It stops when it is dropped.
+/// A name server, which runs as long as its test bed.
 pub(super) struct NameServer(Arc<Zone>);
 
 impl NameServer {
@@ -56,25 +56,15 @@ impl NameServer {
         fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
         bed.cluster.set_node_binary(node, Some(program));
 
-        let socket = bed.host(node).run_in_namespace(|| UdpSocket::bind("127.0.0.1:53")).unwrap();
-        socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let zone = Arc::new(Zone::default());
-        let weak = Arc::downgrade(&zone);
-        std::thread::spawn(move || serve_queries(&socket, &weak));
+        let served = zone.clone();
+        let server = Behaviour::udp(move |query| Some(build_dns_response(query, &served)));
+        bed.serve_at(node, ([127, 0, 0, 1], 53).into(), server);
         NameServer(zone)
     }
 
     pub(super) fn set_records(&self, name: &'static str, records: Records) {
         self.0.lock().unwrap().insert(name, records);
-    }
-}
-
-fn serve_queries(socket: &UdpSocket, zone: &Weak<Zone>) {
-    let mut query = [0; 512];
-    while let Some(zone) = zone.upgrade() {
-        if let Ok((len, client)) = socket.recv_from(&mut query) {
-            let _ = socket.send_to(&build_dns_response(&query[..len], &zone), client);
-        }
     }
 }
 

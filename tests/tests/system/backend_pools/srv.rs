@@ -3,14 +3,13 @@
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_tests::vip;
+use komainu_tests::{TestBed, topology_with_backends, vip};
 
 use super::name_server::{NameServer, Records, SEARCH_DOMAIN_HOST};
-use super::unstarted_long_lease_test_bed;
 
 #[test]
 fn srv_targets_are_absolute_names_and_get_the_address_family_of_the_vip() {
-    let mut bed = unstarted_long_lease_test_bed(3);
+    let mut bed = TestBed::with_long_leases(topology_with_backends(3));
     let name_servers = ["lb1", "lb2"].map(|node| NameServer::start(&mut bed, node));
     let [plain, dual_stack, unrelated] =
         ["be1", "be2", "be3"].map(|host| bed.host(host).ipv4_address(SERVICE_SEGMENT));

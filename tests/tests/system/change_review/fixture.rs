@@ -1,20 +1,19 @@
 //! A cluster with the remote admin API, a program on every node, and its own host names.
 
 use std::fs;
-use std::net::{TcpListener, UdpSocket};
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
-use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::StandardTopology;
+use komainu_tests::kit::Behaviour;
 use komainu_tests::{TestBed, TestCpuDemand};
 use serde_json::Value;
 
 use crate::conditions::replace_files_of_node;
-use crate::input_limits::ADMIN_ADDRESS;
+use crate::input_limits::{ADMIN_ADDRESS, enable_admin_api};
 
 /// The port on which a program listens on all addresses of each node.
 pub const PROGRAM_PORT: u16 = 6379;
@@ -62,23 +61,11 @@ impl Fixture {
         let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
         let dir = bed.cluster.lab.dir().join("review");
         fs::create_dir(&dir).unwrap();
-        let (hosts, resolv_conf, at) = (dir.join("hosts"), dir.join("resolv.conf"), dir.to_str().unwrap());
+        let hosts = dir.join("hosts");
+        let resolv_conf = dir.join("resolv.conf");
         fs::write(&hosts, "").unwrap();
         fs::write(&resolv_conf, "nameserver 127.0.0.1\n").unwrap();
-        let clients = ["viewer", "operator", "admin"].map(|role| vec!["client", role, "--role", role]);
-        for args in [vec!["node", "lb", "127.0.0.1"]].into_iter().chain(clients) {
-            let args = [&["certificate"], &args[..], &["--dir", at]].concat();
-            bed.cluster
-                .run_offline_cli_command("lb1", &args)
-                .unwrap()
-                .require_success("certificate")
-                .unwrap();
-        }
-        let admin = format!(
-            "[admin]\nlisten = \"{ADMIN_ADDRESS}\"\ncert_file = \"{at}/lb.crt\"\nkey_file = \"{at}/lb.key\"\n\
-             client_ca_file = \"{at}/ca.crt\"\n"
-        );
-        bed.cluster.append_node_config("lb1", &admin).unwrap();
+        enable_admin_api(&bed, &dir, &["lb1"]);
         let mut programs = Vec::new();
         for node in bed.cluster.node_names() {
             replace_files_of_node(
@@ -92,8 +79,7 @@ impl Fixture {
             programs.push(program);
         }
         let dns_queries = start_name_server(&bed);
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         Fixture { bed, dir, programs, dns_queries }
     }
 
@@ -157,23 +143,15 @@ impl Fixture {
     }
 }
 
-/// Starts a name server on `lb1` that knows no name. It counts the queries until the counter is
-/// dropped.
+/// Starts a name server on `lb1` that knows no name. Returns the number of its queries.
 fn start_name_server(bed: &TestBed) -> Arc<AtomicUsize> {
-    let socket = bed.host("lb1").run_in_namespace(|| UdpSocket::bind("127.0.0.1:53")).unwrap();
-    socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let counter = Arc::new(AtomicUsize::new(0));
-    let weak = Arc::downgrade(&counter);
-    std::thread::spawn(move || {
-        let mut message = [0; 512];
-        while let Some(counter) = weak.upgrade() {
-            if let Ok((len, client)) = socket.recv_from(&mut message) {
-                counter.fetch_add(1, Ordering::SeqCst);
-                // These flags turn the query into a response with the code NXDOMAIN.
-                message[2..4].copy_from_slice(&[0x85, 0x83]);
-                let _ = socket.send_to(&message[..len], client);
-            }
-        }
+    let queries = counter.clone();
+    let server = Behaviour::udp(move |query| {
+        queries.fetch_add(1, Ordering::SeqCst);
+        // These flags turn the query into a response with the code NXDOMAIN.
+        Some([&query[..2], &[0x85, 0x83], &query[4..]].concat())
     });
+    bed.serve_at("lb1", ([127, 0, 0, 1], 53).into(), server);
     counter
 }

@@ -1,11 +1,9 @@
 //! Blocks of clients that arrive through another proxy, which HAProxy must enforce.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
-
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::addr;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, http_service, vip};
+use komainu_tests::kit::{Connection, Request};
+use komainu_tests::{TestBed, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -15,23 +13,14 @@ const BLOCKED: &str = "203.0.113.7";
 const OTHER: &str = "203.0.113.8";
 
 /// Opens a connection from the router, which is the trusted proxy.
-fn connect(bed: &TestBed, port: u16) -> TcpStream {
-    let at = SocketAddr::new(vip(0), port);
-    let stream = bed.host("router").run_in_namespace(|| TcpStream::connect(at)).unwrap();
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    stream
+fn connect(bed: &TestBed, port: u16) -> Connection {
+    bed.vip_client(port).on(bed.host("router")).connect().unwrap()
 }
 
 /// Sends a request on behalf of `client`, and returns its status. The connection stays usable.
-fn status(mut stream: &TcpStream, client: &str) -> Option<u16> {
-    write!(stream, "GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {client}\r\n\r\n").ok()?;
-    let mut reader = BufReader::new(stream);
-    let mut head = String::new();
-    while reader.read_line(&mut head).ok()? > 2 {}
-    let head = head.to_ascii_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok())?;
-    reader.read_exact(&mut vec![0; length]).ok()?;
-    head.split(' ').nth(1)?.parse().ok()
+fn status(connection: &mut Connection, client: &str) -> Option<u16> {
+    let request = Request::get("/").header(&format!("X-Forwarded-For: {client}"));
+    Some(request.send_on(connection).ok()?.status())
 }
 
 /// Waits until new connections of `client` are rejected or served, in the modes `http` and `tcp`.
@@ -41,8 +30,8 @@ fn wait_until_blocked(bed: &TestBed, client: &str, is_blocked: bool) {
         let mut tcp = connect(bed, TCP_PORT);
         // HAProxy expects the whole header in one segment.
         let header = format!("PROXY TCP4 {client} {} 40000 {TCP_PORT}\r\n", vip(0));
-        tcp.write_all(header.as_bytes()).unwrap();
-        let statuses = [status(&connect(bed, HTTP_PORT), client), status(&tcp, client)];
+        tcp.send(&header).unwrap();
+        let statuses = [status(&mut connect(bed, HTTP_PORT), client), status(&mut tcp, client)];
         (statuses == expected).then_some(()).ok_or(format!("{statuses:?}"))
     })
     .unwrap();
@@ -73,8 +62,8 @@ fn block_reaches_every_proxy_process_without_a_reload() {
     let owner = bed.wait_for_owner();
     let old = http_service::proxy_pids(&bed, &owner);
     let old_socket = http_service::control_socket(&bed, &owner).unwrap();
-    let kept = [(); 5].map(|()| connect(&bed, HTTP_PORT));
-    assert!(kept.iter().all(|stream| status(stream, BLOCKED) == Some(200)));
+    let mut kept = [(); 5].map(|()| connect(&bed, HTTP_PORT));
+    assert!(kept.iter_mut().all(|stream| status(stream, BLOCKED) == Some(200)));
     run(&bed, &["service", "set", "http", "http.response_ms=77000"]);
     wait_for("the reload", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let socket = http_service::control_socket(&bed, &owner)?;
@@ -86,7 +75,7 @@ fn block_reaches_every_proxy_process_without_a_reload() {
     run(&bed, &["client", "block", BLOCKED]);
     wait_until_blocked(&bed, BLOCKED, true);
     wait_for_old_processes(&bed);
-    assert_eq!([status(&kept[0], BLOCKED), status(&kept[1], OTHER)], [Some(403), Some(200)]);
+    assert_eq!([status(&mut kept[0], BLOCKED), status(&mut kept[1], OTHER)], [Some(403), Some(200)]);
 
     // The old process stalls while one block expires and another begins.
     kill(Pid::from_raw(old[0]), Signal::SIGSTOP).unwrap();
@@ -96,7 +85,7 @@ fn block_reaches_every_proxy_process_without_a_reload() {
     wait_until_blocked(&bed, BLOCKED, false);
     kill(Pid::from_raw(old[0]), Signal::SIGCONT).unwrap();
     wait_for_old_processes(&bed);
-    assert_eq!([status(&kept[2], BLOCKED), status(&kept[3], OTHER)], [Some(200), Some(403)]);
+    assert_eq!([status(&mut kept[2], BLOCKED), status(&mut kept[3], OTHER)], [Some(200), Some(403)]);
     assert_eq!(http_service::proxy_pids(&bed, &owner), processes);
 
     // The first request to a restarted proxy already meets the block.
@@ -107,7 +96,7 @@ fn block_reaches_every_proxy_process_without_a_reload() {
         (!pids.contains(&newest)).then_some(()).ok_or(format!("{pids:?}"))
     })
     .unwrap();
-    assert_eq!(status(&connect(&bed, HTTP_PORT), OTHER), Some(403));
+    assert_eq!(status(&mut connect(&bed, HTTP_PORT), OTHER), Some(403));
     run(&bed, &["client", "unblock", OTHER]);
     wait_until_blocked(&bed, OTHER, false);
 }

@@ -1,7 +1,7 @@
 //! A backend that stays broken holds up neither its clients nor a drain.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,9 +10,9 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard;
-use komainu_lab::topology::StandardTopology;
-use komainu_tests::http_service::{start_http_backend, wait_until_owner_proxies_locally};
-use komainu_tests::{LONG_LEASE_AND_ELECTION_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
+use komainu_tests::http_service::wait_until_owner_proxies_locally;
+use komainu_tests::kit::{Behaviour, Connection, Reply};
+use komainu_tests::{TestBed, topology_with_backends, vip};
 
 /// The status with which the first backend fails its check on each port, where `None` is a hang, and whether its
 /// connections must then be reset.
@@ -24,22 +24,8 @@ const SILENT_PORT: u16 = 6010;
 const DRAINED_SERVICES: [(&str, u16); 4] =
     [("dsr", SILENT_PORT), ("nat", 6011), ("tcp", 6012), ("http", 6013)];
 
-fn new_test_bed(backend_count: u8) -> TestBed {
-    let topology =
-        StandardTopology { service_segment_backend_count: backend_count, ..StandardTopology::default() };
-    let bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
-    for node in bed.cluster.node_names() {
-        bed.cluster.append_node_config(&node, LONG_LEASE_AND_ELECTION_TOML).unwrap();
-    }
-    bed
-}
-
-fn send(bed: &TestBed, port: u16, text: &str) -> TcpStream {
-    let address = SocketAddr::new(vip(0), port);
-    let connect = || TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT);
-    let mut stream = bed.client().run_in_namespace(connect).unwrap();
-    stream.write_all(text.as_bytes()).unwrap();
-    stream
+fn send(bed: &TestBed, port: u16, text: &str) -> Connection {
+    bed.vip_client(port).open_with(text.as_bytes()).unwrap()
 }
 
 fn config_with_a_service_per_fault(lab: &Lab) -> ClusterConfigBuilder {
@@ -60,26 +46,22 @@ fn start_backends(bed: &TestBed) -> Arc<AtomicBool> {
     let switch = Arc::new(AtomicBool::new(false));
     for (port, status, _) in FAULTS {
         let is_faulty = switch.clone();
-        start_http_backend(bed.host("be1"), port, move |head| {
-            if !head.contains("/healthz") || !is_faulty.load(Ordering::Relaxed) {
-                return Some("be1".to_owned());
-            }
-            if status.is_none() {
-                std::thread::sleep(Duration::from_secs(10));
-            }
-            Some(format!("HTTP/1.1 {} Failed\r\nContent-Length: 0\r\n\r\n", status?))
+        let failure = status.map_or(Reply::close().after(Duration::from_secs(10)), Reply::status);
+        let first = Behaviour::http(move |request| {
+            let fails = request.path() == "/healthz" && is_faulty.load(Ordering::Relaxed);
+            if fails { failure.clone() } else { Reply::ok("be1") }
         });
-        start_http_backend(bed.host("be2"), port, |_| Some("be2".to_owned()));
+        bed.serve("be1", port, first);
+        bed.serve("be2", port, Behaviour::always(Reply::ok("be2")));
     }
     switch
 }
 
 /// Opens connections to the service until one is on the first backend. Its request is incomplete.
-fn open_session_on_first_backend(bed: &TestBed, service: &str, port: u16) -> TcpStream {
+fn open_session_on_first_backend(bed: &TestBed, service: &str, port: u16) -> Connection {
     let session = wait_for("a session on be1", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let mut probe = send(bed, port, "GET / HTTP/1.0\r\n\r\n");
-        let mut response = String::new();
-        probe.read_to_string(&mut response).map_err(|error| error.to_string())?;
+        let response =
+            bed.vip_client(port).send_raw("GET / HTTP/1.0\r\n\r\n").map_err(|error| error.to_string())?;
         response.ends_with("be1").then(|| send(bed, port, "GET / HTTP/1.0\r\n")).ok_or(response)
     });
     bed.cluster.cli_expect_success("wit", &["backend", "enable", &format!("{service}/be2")]).unwrap();
@@ -88,7 +70,7 @@ fn open_session_on_first_backend(bed: &TestBed, service: &str, port: u16) -> Tcp
 
 #[test]
 fn broken_backend_loses_its_connections_and_a_stopping_one_keeps_them_while_the_standby_is_down() {
-    let mut bed = new_test_bed(2);
+    let mut bed = TestBed::with_long_leases(topology_with_backends(2));
     let is_faulty = start_backends(&bed);
     let owner = bed.form_cluster(config_with_a_service_per_fault);
     bed.cluster.kill_daemon_and_monitor(if owner == "lb1" { "lb2" } else { "lb1" });
@@ -108,7 +90,7 @@ fn broken_backend_loses_its_connections_and_a_stopping_one_keeps_them_while_the_
     let began = Instant::now();
 
     for (service, mut session, is_reset) in sessions {
-        session.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        session.socket().set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         if is_reset {
             let end = session.read(&mut [0]).map_err(|error| error.kind());
             assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{service}: {end:?}");
@@ -143,7 +125,7 @@ fn wait_for_flows(bed: &TestBed, owner: &str, expected: u64) {
 
 #[test]
 fn drain_of_a_failed_backend_waits_only_for_clients_that_are_still_connected() {
-    let mut bed = new_test_bed(1);
+    let mut bed = TestBed::with_long_leases(topology_with_backends(1));
     // The kernel accepts connections, and the program never reads them.
     let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, SILENT_PORT));
     let _hung_program = bed.host("be1").run_in_namespace(listen).unwrap();

@@ -1,8 +1,8 @@
 //! With `dead_backend = "reset"`, both ends of an idle connection are reset when its backend fails.
 
 use std::fs;
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::{Service, http_check_toml};
@@ -10,11 +10,10 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
+use komainu_tests::kit::Client;
 use komainu_tests::open_files::OpenFileReservation;
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{
-    LONG_LEASE_AND_ELECTION_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks,
-};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
 use socket2::{Domain, Socket, Type};
 
 use crate::flow_sync::wait_for_flow_sync;
@@ -91,17 +90,6 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     services.map(tolerant).fold(start, ClusterConfigBuilder::with_service)
 }
 
-/// Creates a test bed whose owner keeps its lease when the machine stalls. A node that loses the
-/// lease stops sending its pending TCP resets.
-fn unstarted_long_lease_test_bed(topology: StandardTopology) -> TestBed {
-    let bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
-    bed.cluster
-        .node_names()
-        .iter()
-        .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_AND_ELECTION_TOML).unwrap());
-    bed
-}
-
 /// Listens on all addresses of a host.
 fn listen_on_all_addresses(host: &Host, port: u16, backlog: i32) -> TcpListener {
     let listener = host.run_in_namespace(|| {
@@ -124,13 +112,10 @@ impl Connection {
     /// Connects as soon as the service accepts connections.
     fn open(bed: &TestBed, case: &TestServiceSettings, family: usize, listener: &TcpListener) -> Connection {
         let service = case.name(family);
-        let at = SocketAddr::from((vip(family), case.port));
-        let mut client = wait_for(&format!("a connection to {service}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
-            bed.client()
-                .run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))
-                .map_err(|e| e.to_string())
-        })
-        .unwrap();
+        let client = Client::new((vip(family), case.port).into()).on(bed.client());
+        let connect = || client.tcp_socket().map_err(|e| e.to_string());
+        let mut client =
+            wait_for(&format!("a connection to {service}"), CLUSTER_STATE_WAIT_TIMEOUT, connect).unwrap();
         client.write_all(b"lock").unwrap();
         // The balancers' end-to-end probes also connect, but they send nothing.
         let mut backend =
@@ -145,7 +130,6 @@ impl Connection {
             })
             .unwrap();
         backend.write_all(b"done").unwrap();
-        client.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         client.read_exact(&mut [0; 4]).unwrap();
         Connection { service_name: service, client, backend }
     }
@@ -179,7 +163,7 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
         inside_segment_backend_count: 1,
         ..StandardTopology::default()
     };
-    let mut bed = unstarted_long_lease_test_bed(topology);
+    let mut bed = TestBed::with_long_leases(topology);
     // The user-space tunnel endpoint does not accept packets with offloaded checksums.
     bed.client().disable_checksum_offload().unwrap();
     let _tunnel = TunnelEndpoint::open(bed.host("be1"), [vip(0), vip(1)]).unwrap();
@@ -201,14 +185,9 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
     };
     let mut kept = Connection::open(&bed, &CONNECTION_PRESERVING_SERVICE, 0, &kept_listener);
 
-    let query = || -> io::Result<usize> {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-        socket.send_to(b"a question", (vip(0), ECHO_PORT))?;
-        socket.recv(&mut [0; 64])
-    };
+    let client = bed.vip_client(ECHO_PORT).timeout(Duration::from_secs(1));
     wait_for("an answered UDP flow to be tracked", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        bed.client().run_in_namespace(query).map_err(|e| e.to_string())?;
+        client.query(b"a question").map_err(|e| e.to_string())?;
         if tracked_dns_flows(&bed, &owner) > 0 { Ok(()) } else { Err("no flow is tracked".to_owned()) }
     })
     .unwrap();
@@ -276,7 +255,7 @@ fn ten_thousand_idle_connections_are_reset_at_both_ends() {
     const CLIENT_COUNT: usize = 10_000;
     let _open_files = OpenFileReservation::acquire(CLIENT_COUNT);
     let case = &TEST_SERVICE_CASES[0];
-    let mut bed = unstarted_long_lease_test_bed(StandardTopology {
+    let mut bed = TestBed::with_long_leases(StandardTopology {
         service_segment_backend_count: 1,
         ..StandardTopology::default()
     });

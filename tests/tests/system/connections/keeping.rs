@@ -8,11 +8,9 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
-use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::nftables::load_nftables_rules;
-use komainu_tests::{
-    GROUP_NAME, LONG_LEASE_AND_ELECTION_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip,
-};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, topology_with_backends, vip};
 
 use crate::flow_sync::wait_for_flow_sync;
 
@@ -32,15 +30,6 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
         }
     }
     config
-}
-
-fn new_test_bed() -> TestBed {
-    let topology = StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() };
-    let bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
-    for node in bed.cluster.node_names() {
-        bed.cluster.append_node_config(&node, LONG_LEASE_AND_ELECTION_TOML).unwrap();
-    }
-    bed
 }
 
 fn connect(bed: &TestBed, address: SocketAddr) -> io::Result<TcpStream> {
@@ -118,7 +107,7 @@ fn is_timeout(error: &io::Error) -> bool {
 
 #[test]
 fn sessions_survive_a_graceful_stop_and_a_switchover_and_end_with_the_host() {
-    let mut bed = new_test_bed();
+    let mut bed = TestBed::with_long_leases(topology_with_backends(1));
     let owner = bed.form_cluster(build_cluster_config);
     let sessions = open_sessions(&bed);
     let shown = bed.cluster.cli_expect_success(&owner, &["service", "show", "nat-0"]).unwrap();
@@ -138,7 +127,7 @@ fn sessions_survive_a_graceful_stop_and_a_switchover_and_end_with_the_host() {
 /// The firewall of Windows drops ping, and connections to a closed port.
 #[test]
 fn firewalled_host_keeps_its_sessions_after_a_cold_start_without_the_standby() {
-    let mut bed = new_test_bed();
+    let mut bed = TestBed::with_long_leases(topology_with_backends(1));
     add_firewall_rule(&bed, "icmp type echo-request drop\nicmpv6 type echo-request drop");
     bed.form_cluster(build_cluster_config);
     for node in bed.cluster.node_names() {

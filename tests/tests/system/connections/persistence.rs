@@ -10,11 +10,10 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{RouteSpec, StandardTopology, addr};
+use komainu_tests::kit::Client;
 use komainu_tests::{
-    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, configured_data_path, vip,
-    with_tolerant_health_checks,
+    GROUP_NAME, TestBed, TestCpuDemand, configured_data_path, vip, with_tolerant_health_checks,
 };
-use socket2::{Domain, Socket, Type};
 
 use crate::flow_sync::wait_for_flow_sync;
 
@@ -81,11 +80,8 @@ fn connect_client_to_service(n: u16) -> io::Result<(TcpStream, String)> {
     let family = usize::from(n % 2);
     let at =
         SocketAddr::from((vip(family), TEST_SERVICE_SPECS[usize::from(n / 2) % TEST_SERVICE_SPECS.len()].1));
-    let socket = Socket::new(Domain::for_address(at), Type::STREAM, None)?;
-    socket.bind(&SocketAddr::new(client_address(n + 1, family), 0).into())?;
-    socket.connect_timeout(&at.into(), RESPONSE_TIMEOUT)?;
-    socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    let (stream, mut name) = (TcpStream::from(socket), String::new());
+    let stream = Client::new(at).source(client_address(n + 1, family)).tcp_socket()?;
+    let mut name = String::new();
     BufReader::new(&stream).read_line(&mut name)?;
     Ok((stream, name.trim().to_owned()))
 }

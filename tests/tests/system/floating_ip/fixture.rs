@@ -43,12 +43,6 @@ pub fn unstarted_test_bed_without_backends(machine: TestCpuDemand) -> TestBed {
     )
 }
 
-/// Starts all nodes, and waits until they have formed a cluster.
-pub fn start_nodes(bed: &mut TestBed) {
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-}
-
 /// Returns the IPv4 and the IPv6 VIP.
 pub fn vips() -> [IpAddr; 2] {
     [vip(0), vip(1)]
@@ -78,7 +72,7 @@ pub fn tracked_checks_toml(timing: &str) -> String {
 /// Starts the nodes, turns on local delivery, and waits until programs can bind to the VIPs on both
 /// balancers. Returns the owner.
 pub fn start_with_local_delivery(bed: &mut TestBed) -> String {
-    start_nodes(bed);
+    bed.start_nodes();
     apply_vip_group_config(bed, "local = true");
     for node in BALANCER_NAMES {
         for ip in vips() {

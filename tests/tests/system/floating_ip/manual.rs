@@ -7,9 +7,7 @@ use komainu_lab::standard::HTTP_PORT;
 use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::{TestBed, TestCpuDemand};
 
-use super::fixture::{
-    BALANCER_NAMES, start_nginx_and_dnsmasq, start_nodes, wait_for_http, wait_until_served,
-};
+use super::fixture::{BALANCER_NAMES, start_nginx_and_dnsmasq, wait_for_http, wait_until_served};
 use super::gateway::{assert_outgoing_traffic_comes_from, gateway_topology};
 use super::programs::WILDCARD_ADDRESSES;
 
@@ -23,7 +21,7 @@ fn documented_floating_ip_examples_work() {
             .unwrap();
     }
     let _programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let apply = |example: &str, group: &str| {
         bed.cluster.try_apply_config("lb1", example).unwrap().require_success("apply").unwrap();
         bed.cluster.wait_for_owner(group, CLUSTER_STATE_WAIT_TIMEOUT).unwrap()

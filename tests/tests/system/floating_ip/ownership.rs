@@ -15,7 +15,7 @@ use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCER_NAMES, apply_vip_group_config, start_nodes, switch_over, unstarted_test_bed_without_backends,
+    BALANCER_NAMES, apply_vip_group_config, switch_over, unstarted_test_bed_without_backends,
     wait_for_address_holder, wait_for_http, wait_until_healthy,
 };
 use super::programs::{WILDCARD_ADDRESSES, start_nginx};
@@ -56,7 +56,7 @@ fn wait_until_served_by(bed: &TestBed, node: &str) {
 fn start_with_hooks(bed: &mut TestBed) -> (RecordingHooks, String) {
     use_long_leases(bed);
     let hooks = RecordingHooks::install(bed, &BALANCER_NAMES, Some(vip(0)));
-    start_nodes(bed);
+    bed.start_nodes();
     apply_vip_group_config(bed, "local = true");
     let owner = bed.wait_for_owner();
     hooks.expect_agreement_with_ownership(bed, &owner).unwrap();
@@ -118,7 +118,7 @@ fn short_gap_in_the_lease_keeps_the_routes_from_the_vip_and_runs_no_hook() {
 /// Moves nginx to the standby `moves` times, each time after the standby's check has passed for 5 s.
 /// Returns how long the VIP took to follow each time.
 fn run_failover_drill(bed: &mut TestBed, moves: usize) -> Vec<Duration> {
-    start_nodes(bed);
+    bed.start_nodes();
     let mut running = start_program(bed, "lb1");
     apply_vip_group_config(bed, &format!("prefer = \"lb1\"\n{TRACK_NGINX_TOML}"));
     wait_until_served_by(bed, "lb1");
@@ -167,7 +167,7 @@ fn ten_moves_in_a_row_each_take_the_detection_time_plus_half_a_second() {
 fn flapping_check_causes_at_most_two_moves_a_minute() {
     let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::MostlyIdle);
     use_long_leases(&bed);
-    start_nodes(&mut bed);
+    bed.start_nodes();
     apply_vip_group_config(&bed, TRACK_NGINX_TOML);
     bed.wait_for_owner();
     let epoch = || bed.cluster.status("wit").unwrap().group(GROUP_NAME).unwrap().epoch;
@@ -198,7 +198,7 @@ fn standby_needs_no_default_route_that_the_gain_hook_adds() {
             .unwrap();
     }
     let programs = BALANCER_NAMES.map(|node| start_program(&bed, node));
-    start_nodes(&mut bed);
+    bed.start_nodes();
     apply_vip_group_config(&bed, TRACK_NGINX_TOML);
     let owner = bed.wait_for_owner();
     let done = bed.cluster.lab.dir().join(&owner).join("default-route-hook.done");
@@ -218,7 +218,7 @@ fn standby_needs_no_default_route_that_the_gain_hook_adds() {
 fn vip_for_a_primary_is_healthy_and_never_goes_to_the_replica() {
     let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::MostlyIdle);
     use_long_leases(&bed);
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let untracked = format!("[[group]]\nname = \"db\"\nvips = [\"{}\"]\ntrack_required = true\n", vip(0));
     let rejection = bed.cluster.try_apply_config("lb1", &untracked).unwrap();
     assert!(rejection.stderr.contains("the group has no tracked check"), "{}", rejection.stderr);

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use komainu_lab::standard::HTTP_PORT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process};
+use komainu_tests::kit::Client;
 
 pub const DNS_PORT: u16 = 53;
 /// The wildcard addresses of both families.
@@ -66,19 +67,12 @@ pub fn start_dnsmasq(lab: &Lab, node: &str, addresses: &[IpAddr]) -> Process {
 /// Resolves `LABEL.example.com` over UDP. The socket is connected, so it accepts only a response
 /// whose source is `server`.
 pub fn resolve_over_udp(server: IpAddr, label: &str, timeout: Duration) -> io::Result<IpAddr> {
-    let socket = UdpSocket::bind((WILDCARD_ADDRESSES[usize::from(server.is_ipv6())], 0))?;
-    socket.set_read_timeout(Some(timeout))?;
-    socket.connect((server, DNS_PORT))?;
-    socket.send(&build_query(label))?;
-    let mut response = [0; 512];
-    let length = socket.recv(&mut response)?;
-    address_in_response(&response[..length])
+    address_in_response(&Client::new((server, DNS_PORT).into()).timeout(timeout).query(&build_query(label))?)
 }
 
 /// Resolves `LABEL.example.com` over TCP.
 pub fn resolve_over_tcp(server: IpAddr, label: &str, timeout: Duration) -> io::Result<IpAddr> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(server, DNS_PORT), timeout)?;
-    stream.set_read_timeout(Some(timeout))?;
+    let mut stream = Client::new((server, DNS_PORT).into()).timeout(timeout).connect()?;
     let query = build_query(label);
     stream.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query[..]].concat())?;
     let mut length = [0; 2];

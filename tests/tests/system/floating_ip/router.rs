@@ -15,7 +15,7 @@ use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 
 use super::fixture::{
-    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, host_address_in_same_family, start_nodes, switch_over,
+    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, host_address_in_same_family, switch_over,
     unstarted_test_bed_without_backends, vips, wait_for_address_holder, wait_for_http, wait_until_healthy,
 };
 use super::gateway::gateway_topology;
@@ -209,7 +209,7 @@ fn link_local_vip_is_the_router_of_the_inside_network() {
     for host in ["lb1", "lb2", "bi1"] {
         run_command(bed.host(host), &format!("ip -6 route replace default via {LINK_LOCAL_VIP} dev eth0"));
     }
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let document = ClusterConfigBuilder::default().with_group(Group {
         name: GROUP_NAME.to_owned(),
         vips: vips().to_vec(),
@@ -303,7 +303,7 @@ fn floating_ip_that_is_alone_in_its_subnet_serves_its_neighbours() {
     for (address, prefix_len) in [("10.79.0.9", 24), ("fd00:79::9", 64)] {
         bed.client().add_address(SERVICE_SEGMENT, address.parse().unwrap(), prefix_len).unwrap();
     }
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let apply = |keys: &str| {
         let extra_toml = format!("local = true\n{keys}");
         let group =

@@ -22,7 +22,6 @@ use komainu_tests::{
 
 use self::old_pair::{OldPair, Placement};
 use self::users::Users;
-use super::start_nodes;
 
 /// Long enough for each of the 30 users to come back.
 const ONE_ROUND: Duration = Duration::from_secs(4);
@@ -71,7 +70,7 @@ fn start_beside_other_balancer() -> (TestBed, Server, String) {
     let old =
         Server::start(bed.host("old"), "old", &[0, 1].map(|family| ListenSpec::Http(http_address(family))))
             .unwrap();
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let lab = &bed.cluster.lab;
     let mut document = ClusterConfigBuilder::default().with_group(web_group(lab));
     for (family, name) in ["web", "web6"].into_iter().enumerate() {
@@ -136,7 +135,7 @@ fn rollback_keeps_the_vips_if_their_former_holder_is_gone() {
     for node in bed.cluster.node_names() {
         bed.cluster.sigkill(&node);
     }
-    start_nodes(&mut bed);
+    bed.start_nodes();
     bed.wait_for_owner();
     bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_until_served_by(&bed, "bi1");
@@ -194,7 +193,7 @@ fn site_moves_in_place_and_back() {
 
 fn move_site(placement: Placement) {
     let (mut bed, mut old) = OldPair::start(placement);
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let toml = old.import(&bed);
     assert!(!toml.contains("failover_delay_ms") && !toml.contains("local"), "{toml}");
     let users = Users::start(&bed, &old.ca_file);

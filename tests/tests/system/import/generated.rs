@@ -4,18 +4,17 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::Duration;
 
+use komainu_lab::Process;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_lab::{Host, Process};
-use komainu_tests::http_service::{
-    all_proxy_pids, issue_pem_bundle, tls_client, wait_until_proxies_are_replaced,
-};
+use komainu_tests::http_service::{all_proxy_pids, issue_pem_bundle, wait_until_proxies_are_replaced};
+use komainu_tests::kit::{Behaviour, Connection, tls};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, TestCpuDemand, vip};
 use serde_json::Value;
@@ -25,7 +24,7 @@ use super::generator::{
     PROXY_PORT, Probe, STAFF, STRICT_TLS_PORT, TLS_PORT, generate,
 };
 use super::probe::{Response, connect, send, start_echo_backend};
-use super::{apply, configuration, difference_codes, start_nodes, try_import};
+use super::{apply, configuration, difference_codes, try_import};
 
 const CASES_PER_ROUND: usize = 100;
 const FIRST_PORT: u16 = 10_000;
@@ -80,8 +79,8 @@ impl Bench {
         }
         let (host, authority) = (bed.host("be1"), CertificateAuthority::new("backends"));
         for index in 0..BACKEND_COUNT {
-            start_echo_backend(host, FIRST_HTTP_PORT + index);
-            start_raw_backend(host, FIRST_RAW_PORT + index);
+            start_echo_backend(&bed, FIRST_HTTP_PORT + index);
+            start_raw_backend(&bed, FIRST_RAW_PORT + index);
         }
         let certificate = bed.cluster.lab.dir().join("backend.pem");
         fs::write(&certificate, issue_pem_bundle(&authority, BACKEND_NAME, BACKEND_NAME)).unwrap();
@@ -92,7 +91,7 @@ impl Bench {
              bind :{STRICT_TLS_PORT} {tls} strict-sni\n bind :{PROXY_PORT} accept-proxy\n server a {address}:{FIRST_HTTP_PORT}\n"
         );
         let strict_backends = start_haproxy(&bed, "be1", &text);
-        start_nodes(&mut bed);
+        bed.start_nodes();
         Bench { bed, authority, _strict_backends: strict_backends }
     }
 
@@ -204,7 +203,8 @@ impl Bench {
             return Response { status, backend, ..Response::default() };
         }
         let (mut hello, mut reply) = (Vec::new(), String::new());
-        tls_client(&self.authority, &probe.request.host).write_tls(&mut hello).unwrap();
+        let config = tls::trusting(&self.authority.certificate_pem());
+        tls::client_connection(&config, &probe.request.host).write_tls(&mut hello).unwrap();
         if let Some(mut stream) = connect(target, probe.request.source) {
             // A proxy that rejects the connection may reset it at any time.
             let _ = stream.write_all(&hello).and_then(|()| stream.read_to_string(&mut reply));
@@ -253,17 +253,11 @@ fn start_haproxy(bed: &TestBed, host: &str, text: &str) -> Process {
     bed.host(host).start_process("haproxy", command, &file("log")).unwrap()
 }
 
-/// Starts a backend that replies to the first data of a connection with its port.
-fn start_raw_backend(host: &Host, port: u16) {
-    let listener =
-        host.run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().map_while(Result::ok) {
-            std::thread::spawn(move || {
-                if stream.read(&mut [0; 4096]).is_ok_and(|length| length > 0) {
-                    let _ = stream.write_all(port.to_string().as_bytes());
-                }
-            });
-        }
-    });
+/// Starts a backend on `be1` that replies to the first data of a connection with its port.
+fn start_raw_backend(bed: &TestBed, port: u16) {
+    let reply = move |connection: &mut Connection| match connection.read(&mut [0; 4096])? {
+        0 => Ok(()),
+        _ => connection.send(&port.to_string()),
+    };
+    bed.serve("be1", port, Behaviour::tcp(reply));
 }

@@ -17,7 +17,7 @@ use komainu_tests::{TestBed, TestCpuDemand, vip};
 use serde_json::Value;
 
 use super::probe::{Request, Response, send, start_echo_backend, wait_for_response};
-use super::{apply, configuration, difference_codes, start_nodes, try_import};
+use super::{apply, configuration, difference_codes, try_import};
 
 const RULES: &str = include_str!("rules.cfg");
 const OTHER_FILES_ENV_VAR: &str = "KOMAINU_IMPORT_DIR";
@@ -46,12 +46,12 @@ fn imported_rules_behave_as_in_haproxy_and_never_allow_a_denied_request() {
     // The original runs on be2, and needs all of its ports.
     bed.backends.remove("be2");
     for port in FIRST_BACKEND_PORT..FIRST_BACKEND_PORT + BACKEND_PORT_COUNT {
-        start_echo_backend(bed.host("be1"), port);
+        start_echo_backend(&bed, port);
     }
     for source in EXTRA_SOURCES {
         bed.client().add_address(SERVICE_SEGMENT, source.into(), 24).unwrap();
     }
-    start_nodes(&mut bed);
+    bed.start_nodes();
 
     let own = compare(&bed, RULES).unwrap();
     println!("{own:#?}");

@@ -17,7 +17,7 @@ use komainu_tests::{TestBed, TestCpuDemand, vip};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::{apply, configuration, difference_codes, start_nodes, try_import};
+use super::{apply, configuration, difference_codes, try_import};
 
 const BALANCERS: [(&str, u8); 2] = [("lb1", 100), ("lb2", 150)];
 const PROGRAM_PORT: u16 = 9100;
@@ -35,7 +35,7 @@ fn same_node_owns_the_vip_as_under_keepalived_or_the_report_says_otherwise() {
     let mut bed = start_bed(TestCpuDemand::MostlyIdle);
     let listen = [ListenSpec::Http((Ipv4Addr::LOCALHOST, PROGRAM_PORT).into())];
     let mut programs = BALANCERS.map(|(node, _)| Server::start(bed.host(node), node, &listen).unwrap());
-    start_nodes(&mut bed);
+    bed.start_nodes();
     for (weight, instance_lines, expected) in [
         ("weight -60", "", ["lb2", "lb1", "lb2"]),
         ("", "nopreempt", ["lb2", "lb1", "lb1"]),
@@ -99,7 +99,7 @@ fn pair_is_cut_over_and_rolled_back_under_traffic() {
     let keepalived = BALANCERS.map(|(node, _)| start_keepalived(&bed, node));
     assert_eq!(settled_holder(&bed), "lb2");
 
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let production = configuration(&report);
     let options = [haproxy_file, "--spare", &format!("{}={SPARE_VIP}", vip(0))];
     let rehearsal = write_and_import(&bed, script, "", &options);

@@ -8,15 +8,15 @@ use komainu_tests::http_service::{wait_for_enabled_backends, wait_for_proxy_up};
 use komainu_tests::{TestBed, TestCpuDemand, vip};
 use serde_json::Value;
 
+use super::apply;
 use super::probe::{Request, send, start_echo_backend, wait_for_response};
-use super::{apply, start_nodes};
 
 const CLOSED_PORT: u16 = 9;
 
 #[test]
 fn paths_match_exactly_by_suffix_and_in_any_case_and_each_backend_has_its_check_port() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-    start_nodes(&mut bed);
+    bed.start_nodes();
     let (vip, backend) = (vip(0), bed.host("be1").ipv4_address(SERVICE_SEGMENT));
     let locked = "allow = [\"198.51.100.0/24\"]";
     let mut text = format!("[[group]]\nname = \"web\"\nvips = [\"{vip}\"]\n");
@@ -30,7 +30,7 @@ fn paths_match_exactly_by_suffix_and_in_any_case_and_each_backend_has_its_check_
         (9007, "", r#"paths = ["*.png"], match_headers = ["X-Beta:"]"#),
         (9008, "", r#"hosts = ["other.example"], paths = ["*.txt"]"#),
     ] {
-        start_echo_backend(bed.host("be1"), port);
+        start_echo_backend(&bed, port);
         text += &format!(
             "[[service]]\nname = \"s{port}\"\ngroup = \"web\"\nvip = \"{vip}\"\nport = 80\nmode = \"http\"\n{keys}\n\
              http = {{ {http} }}\nhealth = {{ type = \"none\" }}\nbackend = [{{ name = \"a\", address = \"{backend}\", port = {port} }}]\n"

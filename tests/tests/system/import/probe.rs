@@ -1,14 +1,13 @@
 //! Sends requests exactly as they are written, and reports what a backend received.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use komainu_lab::Host;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_tests::RESPONSE_TIMEOUT;
-use komainu_tests::http_service::start_http_backend;
-use socket2::{Domain, Socket, Type};
+use komainu_tests::TestBed;
+use komainu_tests::kit::{Behaviour, Client, Connection, Reply};
 
 /// A request with this header gets a body of 16 bytes, some time after its head.
 pub const LATE_BODY_HEADER: &str = "Transfer-Encoding: chunked\r\n";
@@ -37,19 +36,18 @@ pub struct Response {
     pub response_headers: Vec<String>,
 }
 
-/// Starts a backend that responds with its port and the head of the request.
-pub fn start_echo_backend(host: &Host, port: u16) -> SocketAddr {
-    start_http_backend(host, port, move |head| Some(format!("echo {port}\r\n{head}")))
+/// Starts a backend on `be1` that responds with its port and the head of the request.
+pub fn start_echo_backend(bed: &TestBed, port: u16) {
+    bed.serve(
+        "be1",
+        port,
+        Behaviour::http(move |request| Reply::ok(&format!("echo {port}\r\n{}", request.head))),
+    );
 }
 
 /// Connects from the current network namespace. Returns `None` if nothing listens.
-pub fn connect(target: SocketAddr, source: IpAddr) -> Option<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-    socket.bind(&SocketAddr::new(source, 0).into()).unwrap();
-    socket.connect_timeout(&target.into(), RESPONSE_TIMEOUT).ok()?;
-    let stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    Some(stream)
+pub fn connect(target: SocketAddr, source: IpAddr) -> Option<Connection> {
+    Client::new(target).source(source).connect().ok()
 }
 
 /// Sends a request from the current network namespace. Returns `None` if nothing listens.

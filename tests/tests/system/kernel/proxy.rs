@@ -12,7 +12,8 @@ use komainu_packet::lane::DataPathKind;
 use komainu_tests::{TestBed, TestCpuDemand, vip, with_data_path, with_tolerant_health_checks};
 
 use crate::floating_ip::other_filters::attach_program_that_ends_the_chain;
-use crate::flow_sync::{METRICS_ADDRESS, metric_value};
+use crate::flow_sync::metric_value;
+use crate::metrics::enable_metrics;
 
 pub(super) const PROXY_SERVICES: [(&str, u16); 2] = [("http", 8080), ("tcp", 8081)];
 /// A transfer of this size has about 700 segments.
@@ -24,10 +25,8 @@ const MAX_FRAMES_THROUGH_ENGINE: u64 = 20;
 fn start(group_keys: &str) -> (TestBed, String) {
     let topology = StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
+    enable_metrics(&bed, &["lb1", "lb2"]);
     for node in ["lb1", "lb2"] {
-        bed.cluster
-            .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
-            .unwrap();
         // The host then accepts the proxy's IPv4 packets only through its TUN device.
         bed.host(node).set_sysctl("ipv4/conf/eth0/rp_filter", "1").unwrap();
     }

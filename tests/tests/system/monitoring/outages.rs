@@ -146,7 +146,6 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
         bed.cluster.sigkill(node);
     }
     wait_for_sustained_outage(&bed, &standby);
-    bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.start_nodes();
     wait_for_ownerless_periods(&bed, 2);
 }

@@ -9,6 +9,7 @@ use komainu_lab::cluster::document::{Service, http_check_toml};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS};
 use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::kit::{Behaviour, Reply};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, http_service, vip};
 use nix::sys::signal::{Signal, kill};
@@ -20,8 +21,6 @@ use super::{wait_for_status_check, wait_until_healthy};
 const SITE_HOST_NAME: &str = "shop.example";
 const BACKEND_PORT: u16 = 9320;
 const BACKEND_NAMES: [&str; 2] = ["be1", "be2"];
-const UNAVAILABLE_RESPONSE: &str =
-    "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
 fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let backends = BACKEND_NAMES
@@ -43,13 +42,12 @@ fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
     let start_backends = |bed: &mut TestBed| {
         for (position, name) in BACKEND_NAMES.into_iter().enumerate() {
             let broken = broken.clone();
-            http_service::start_http_backend(bed.host(name), BACKEND_PORT, move |head| {
-                let is_broken = position < broken.load(Ordering::SeqCst) && !head.contains(" /healthz");
-                Some(
-                    if is_broken || head.contains(" /broken") { UNAVAILABLE_RESPONSE } else { "ok" }
-                        .to_owned(),
-                )
+            let backend = Behaviour::http(move |request| {
+                let path = request.path();
+                let is_broken = position < broken.load(Ordering::SeqCst) && !path.starts_with("/healthz");
+                if is_broken || path.starts_with("/broken") { Reply::status(503) } else { Reply::ok("ok") }
             });
+            bed.serve(name, BACKEND_PORT, backend);
         }
     };
     let (bed, authority) =

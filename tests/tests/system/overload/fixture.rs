@@ -1,6 +1,5 @@
 //! A cluster with many client addresses, and access to its metrics and warnings.
 
-use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use komainu_tests::openmetrics::{MetricValuesBySeries, parse_metrics};
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
 use socket2::{Domain, SockRef, Socket, Type};
 
-use crate::flow_sync::METRICS_ADDRESS;
+use crate::metrics::{enable_metrics, fetch_metrics};
 
 /// The time limit for a step that takes seconds on an idle machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -77,11 +76,9 @@ impl OverloadFixture {
     pub fn start(max_flows: u64) -> OverloadFixture {
         let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
         assign_large_network(&bed, "client");
+        enable_metrics(&bed, &["lb1", "lb2"]);
         for node in ["lb1", "lb2"] {
             bed.cluster.append_to_config_table(node, "service", &format!("max_flows = {max_flows}")).unwrap();
-            bed.cluster
-                .append_node_config(node, &format!("[metrics]\nlisten = '{METRICS_ADDRESS}'\n"))
-                .unwrap();
         }
         bed.cluster.start_all().unwrap();
         bed.cluster.wait_until_cluster_formed(STEP_TIMEOUT).unwrap();
@@ -121,14 +118,8 @@ impl OverloadFixture {
 
     /// Returns the owner's metrics.
     pub fn metrics(&self) -> Metrics {
-        let response = self.bed.host(&self.owner).run_in_namespace(|| {
-            let (mut stream, mut response) = (TcpStream::connect(METRICS_ADDRESS).unwrap(), String::new());
-            let request = "GET /metrics HTTP/1.0\r\naccept: application/openmetrics-text\r\n\r\n";
-            stream.write_all(request.as_bytes()).unwrap();
-            stream.read_to_string(&mut response).unwrap();
-            response
-        });
-        Metrics(parse_metrics(response.split_once("\r\n\r\n").unwrap().1).unwrap())
+        let accept = "accept: application/openmetrics-text\r\n";
+        Metrics(parse_metrics(&fetch_metrics(&self.bed, &self.owner, accept).1).unwrap())
     }
 
     /// Waits until the owner's metrics meet a condition, and returns them.

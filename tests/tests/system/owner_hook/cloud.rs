@@ -9,14 +9,14 @@ mod azure;
 mod hetzner;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab};
+use komainu_tests::kit::{Backend, Behaviour, Message, Reply};
 
 const CLOUD_API_PORT: u16 = 14_001;
 /// The token that Azure's metadata service returns. It is also the Hetzner Cloud API token.
@@ -31,10 +31,10 @@ pub enum InjectedFailure {
     ResponseLost,
 }
 
-/// The mock cloud provider. It runs until the test process exits.
+/// The mock cloud provider. It runs until it is dropped.
 #[derive(Clone)]
 pub struct SimulatedCloud {
-    api_address: SocketAddr,
+    api: Arc<Backend>,
     /// The directory in which the owner hooks keep their state.
     hook_state_dir: PathBuf,
     state: Arc<Mutex<CloudState>>,
@@ -156,19 +156,14 @@ impl SimulatedCloud {
         };
         let balancers = hosts("lb").map(|(name, host)| (name.to_owned(), balancer(host))).collect();
         let host = lab.host("client");
-        let listener = host
-            .run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), CLOUD_API_PORT)))
-            .unwrap();
-        SimulatedCloud::run(
-            listener,
-            lab.dir(),
-            CloudState {
-                hosts_with_managed_neighbour_entries: senders,
-                balancers,
-                movable_addresses: addresses,
-                ..CloudState::default()
-            },
-        )
+        let address = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), CLOUD_API_PORT);
+        let state = CloudState {
+            hosts_with_managed_neighbour_entries: senders,
+            balancers,
+            movable_addresses: addresses,
+            ..CloudState::default()
+        };
+        host.run_in_namespace(|| SimulatedCloud::run(address, lab.dir(), state))
     }
 
     /// Starts the mock cloud provider on the loopback interface, with the balancers `lb1` and `lb2`
@@ -191,36 +186,26 @@ impl SimulatedCloud {
             movable_addresses: addresses,
             ..CloudState::default()
         };
-        SimulatedCloud::run(TcpListener::bind("127.0.0.1:0").unwrap(), dir, state)
+        SimulatedCloud::run((Ipv4Addr::LOCALHOST, 0).into(), dir, state)
     }
 
-    fn run(listener: TcpListener, dir: &Path, state: CloudState) -> SimulatedCloud {
-        let at = listener.local_addr().unwrap();
-        let cloud = SimulatedCloud {
-            api_address: at,
-            hook_state_dir: dir.to_owned(),
-            state: Arc::new(Mutex::new(state)),
-        };
-        let serving = cloud.clone();
+    fn run(address: SocketAddr, dir: &Path, state: CloudState) -> SimulatedCloud {
+        let state = Arc::new(Mutex::new(state));
+        let served = state.clone();
+        let api = Backend::start(address, Behaviour::http(move |request| handle_request(&served, request)));
+        let applied = Arc::downgrade(&state);
         std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let cloud = serving.clone();
-                std::thread::spawn(move || cloud.handle_connection(&stream));
-            }
-        });
-        let applying = cloud.clone();
-        std::thread::spawn(move || {
-            loop {
-                applying.lock().apply_due_calls();
+            while let Some(state) = applied.upgrade() {
+                lock(&state).apply_due_calls();
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        cloud
+        SimulatedCloud { api: Arc::new(api.unwrap()), hook_state_dir: dir.to_owned(), state }
     }
 
     /// Returns the contents of `cloud.env` for a balancer, with the settings of all owner hooks.
     pub fn cloud_env_contents(&self, balancer: &str) -> String {
-        let (at, state) = (self.api_address, self.lock());
+        let (at, state) = (self.api.address(), self.lock());
         let Balancer { interface, ipv4_address: v4, ipv6_address: v6, .. } = &state.balancers[balancer];
         let (number, dir) = (state.balancer_id(balancer), self.hook_state_dir.display());
         format!(
@@ -297,34 +282,26 @@ impl SimulatedCloud {
     }
 
     fn lock(&self) -> MutexGuard<'_, CloudState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
+}
 
-    fn handle_connection(&self, stream: &TcpStream) {
-        let mut reader = BufReader::new(stream);
-        let mut head = String::new();
-        while reader.read_line(&mut head).is_ok_and(|len| len > 2) {}
-        let length = head
-            .lines()
-            .find_map(|line| line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok());
-        let mut body = String::new();
-        let _ = reader.take(length.unwrap_or(0)).read_to_string(&mut body);
-        let mut state = self.lock();
-        let response = state.respond(&head, &body);
-        let status = response.as_ref().map(|response| response.status);
-        state.request_log.push(LoggedRequest { received_at: Instant::now(), head, body, status });
-        let Some(Response { status, headers, body: mut text }) = response else { return };
-        if let Some((from, to)) = state.api_behaviour.response_text_replacement {
-            text = text.replace(from, to);
-        }
-        drop(state);
-        let length = text.len();
-        let mut stream = stream;
-        let _ = write!(
-            stream,
-            "HTTP/1.1 {status} Status\r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{text}"
-        );
+fn lock(state: &Mutex<CloudState>) -> MutexGuard<'_, CloudState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn handle_request(state: &Mutex<CloudState>, request: &Message) -> Reply {
+    let head = request.head.clone();
+    let body = request.text();
+    let mut state = lock(state);
+    let response = state.respond(&head, &body);
+    let status = response.as_ref().map(|response| response.status);
+    state.request_log.push(LoggedRequest { received_at: Instant::now(), head, body, status });
+    let Some(Response { status, headers, body: mut text }) = response else { return Reply::close() };
+    if let Some((from, to)) = state.api_behaviour.response_text_replacement {
+        text = text.replace(from, to);
     }
+    headers.lines().fold(Reply::status(status).body(&text), Reply::header)
 }
 
 impl CloudState {

@@ -13,6 +13,7 @@ use komainu_lab::cluster::{ClusterConfigBuilder, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::kit::Behaviour;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
@@ -139,6 +140,11 @@ impl HealthCheckFixture {
                 .map_err(|e| e.to_string())
         };
         wait_for(&format!("a server on port {port}"), WAIT_TIMEOUT, attempt).unwrap()
+    }
+
+    /// Starts a mock server on every IPv4 address of the backend host.
+    pub(super) fn serve(&self, port: u16, behaviour: Behaviour) {
+        self.test_bed.serve_at(self.host().name(), ([0, 0, 0, 0], port).into(), behaviour);
     }
 
     /// Starts a server, and waits until it has logged `ready`.

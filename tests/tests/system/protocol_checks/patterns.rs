@@ -1,9 +1,7 @@
 //! Regular expressions that are expensive to compile or to match.
 
-use std::io::Write;
-use std::net::TcpListener;
-
 use komainu_lab::standard::BACKEND_HTTP_PORT;
+use komainu_tests::kit::Behaviour;
 
 use super::fixture::{HealthCheckFixture, passing_check};
 
@@ -26,13 +24,8 @@ fn slow_patterns_are_rejected_without_compiling_them() {
     }
 
     // This response is long enough for the search to run on a background thread.
-    let listener =
-        lab.host().run_in_namespace(|| TcpListener::bind(("0.0.0.0", LONG_RESPONSE_PORT))).unwrap();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let _ = stream.write_all(format!("{}READY!", " ".repeat(20_000)).as_bytes());
-        }
-    });
+    let response = format!("{}READY!", " ".repeat(20_000));
+    lab.serve(LONG_RESPONSE_PORT, Behaviour::tcp(move |connection| connection.send(&response)));
     lab.verify_cases(&[passing_check(
         LONG_RESPONSE_PORT,
         r"type = 'tcp'; steps = ['expect-regex (?iu)rea\w+[\s\S]']",

@@ -1,11 +1,12 @@
 //! How the checks interpret particular replies, which mock servers send.
 
 use std::fs::{self, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{BufRead, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use komainu_tests::kit::Behaviour;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::server::TcpIncoming;
 
@@ -16,23 +17,17 @@ static NEXT_PORT: AtomicU16 = AtomicU16::new(9100);
 /// Starts a server that sends `reply` to every client, and returns its port. If `echoes` is set, it
 /// then repeats the client's first packet and closes the connection.
 fn start_server(lab: &HealthCheckFixture, reply: &[u8], echoes: bool) -> u16 {
-    let (port, reply) = (NEXT_PORT.fetch_add(1, Ordering::Relaxed), reply.to_vec());
-    let listener = lab.host().run_in_namespace(|| TcpListener::bind(("0.0.0.0", port))).unwrap();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let mut reply = reply.clone();
-            std::thread::spawn(move || {
-                if echoes {
-                    let mut request = [0; 1024];
-                    let len = stream.read(&mut request)?;
-                    reply.extend(&request[..len]);
-                    return stream.write_all(&reply);
-                }
-                stream.write_all(&reply)?;
-                io::copy(&mut stream, &mut io::sink()).map(drop)
-            });
+    let port = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
+    let reply = reply.to_vec();
+    let server = Behaviour::tcp(move |connection| {
+        if echoes {
+            let request = connection.fill_buf()?.to_vec();
+            return connection.write_all(&[reply.clone(), request].concat());
         }
+        connection.write_all(&reply)?;
+        connection.read_until_closed().map(drop)
     });
+    lab.serve(port, server);
     port
 }
 

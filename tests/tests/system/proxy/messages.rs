@@ -1,16 +1,17 @@
 //! Services in mode `http` pass requests and responses of both old and modern clients and servers.
 //! The proxy's own responses are consistent with the service's settings.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead, Read, Write};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_lab::{Host, Lab, standard};
+use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with};
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
+use komainu_tests::kit::{Behaviour, Connection, Message, Reply, Request};
+use komainu_tests::{TestBed, vip, with_tolerant_health_checks};
 
 const SITE_HOST_NAMES: [&str; 5] =
     ["heads.example", "odd.example", "moved.example", "down.example", "pair.example"];
@@ -98,55 +99,32 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
         ))
 }
 
-/// Starts a server for requests without a body. `answer` writes the whole response, and then the
-/// connection is closed.
-fn start_backend(host: &Host, port: u16, answer: fn(&str, &mut TcpStream)) {
-    let listener =
-        host.run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().map_while(Result::ok) {
-            std::thread::spawn(move || {
-                let mut head = String::new();
-                let mut reader = BufReader::new(stream.try_clone().unwrap());
-                while reader.read_line(&mut head).is_ok_and(|len| len > 2) {}
-                answer(&head, &mut stream);
-            });
-        }
-    });
+/// Responds with invalid header names or very many headers.
+fn respond_with_malformed_headers(request: &Message) -> Reply {
+    let odd = match request.path() {
+        "/many" => (0..120).map(|i| format!("X-{i}: a\r\n")).collect(),
+        "/size" => "X-Größe: a\r\n".to_owned(),
+        _ => "Cache Control: none\r\nX/Odd(1): a\r\nX-Good: yes\r\n".to_owned(),
+    };
+    odd.lines().fold(Reply::ok("ok"), Reply::header)
 }
 
-/// Starts a server whose responses have invalid header names or very many headers.
-fn start_malformed_headers_backend(host: &Host) {
-    start_backend(host, MALFORMED_HEADERS_PORT, |head, stream| {
-        let odd = match head.split(' ').nth(1) {
-            Some("/many") => (0..120).map(|i| format!("X-{i}: a\r\n")).collect(),
-            Some("/size") => "X-Größe: a\r\n".to_owned(),
-            _ => "Cache Control: none\r\nX/Odd(1): a\r\nX-Good: yes\r\n".to_owned(),
-        };
-        let _ = write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\n{odd}Content-Length: 2\r\n\r\nok");
-    });
+/// Sends the current time as chunks, with a pause before each.
+fn stream_messages(connection: &mut Connection) -> std::io::Result<()> {
+    for _ in 0..MESSAGES_PER_RESPONSE {
+        std::thread::sleep(MESSAGE_INTERVAL);
+        let text = format!("{:020}\n", now_us());
+        write!(connection, "{:x}\r\n{text}\r\n", text.len())?;
+    }
+    connection.send("0\r\n\r\n")
 }
 
 fn start_backends(bed: &mut TestBed) {
-    let be1 = bed.host("be1");
-    http_service::start_header_echo_backend(be1);
-    start_malformed_headers_backend(be1);
-    start_backend(be1, STREAMING_PORT, |_, stream| {
-        let _ = write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n");
-        for _ in 0..MESSAGES_PER_RESPONSE {
-            std::thread::sleep(MESSAGE_INTERVAL);
-            let text = format!("{:020}\n", now_us());
-            let _ = write!(stream, "{:x}\r\n{text}\r\n", text.len());
-        }
-        let _ = write!(stream, "0\r\n\r\n");
-    });
-    start_backend(be1, LARGE_RESPONSE_PORT, |_, stream| {
-        let _ = write!(
-            stream,
-            "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {LARGE_RESPONSE_LEN}\r\n\r\n"
-        );
-        let _ = stream.write_all(&vec![b'a'; LARGE_RESPONSE_LEN]);
-    });
+    http_service::start_header_echo_backend(bed);
+    bed.serve("be1", MALFORMED_HEADERS_PORT, Behaviour::http(respond_with_malformed_headers));
+    let chunked = Reply::raw(b"HTTP/1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n");
+    bed.serve("be1", STREAMING_PORT, Behaviour::always(chunked.then(stream_messages)));
+    bed.serve("be1", LARGE_RESPONSE_PORT, Behaviour::http(|_| Reply::ok(&"a".repeat(LARGE_RESPONSE_LEN))));
 }
 
 /// Returns the time in microseconds on a clock that the server and the client share.
@@ -154,13 +132,8 @@ fn now_us() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_micros() as u64
 }
 
-fn send_plain_request(bed: &TestBed, port: u16) -> TcpStream {
-    let at = SocketAddr::new(vip(0), port);
-    let mut stream =
-        bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").unwrap();
-    stream
+fn send_plain_request(bed: &TestBed, port: u16) -> Connection {
+    bed.vip_client(port).open_with(Request::get("/").header("Connection: close").encode().as_bytes()).unwrap()
 }
 
 /// An upgrade to h2c or TLS would give the client a connection on which the proxy no longer
@@ -274,7 +247,7 @@ fn services_on_one_host_have_independent_sticky_sessions(bed: &TestBed) {
 }
 
 fn small_messages_are_not_delayed(bed: &TestBed) {
-    let lines = BufReader::new(send_plain_request(bed, PLAIN_HTTP_PORTS[0])).lines().map_while(Result::ok);
+    let lines = send_plain_request(bed, PLAIN_HTTP_PORTS[0]).lines().map_while(Result::ok);
     let sent = lines.filter(|line| line.len() == 20).filter_map(|line| line.parse().ok());
     let mut late: Vec<Duration> =
         sent.map(|sent| Duration::from_micros(now_us().saturating_sub(sent))).collect();

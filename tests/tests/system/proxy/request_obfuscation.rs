@@ -3,7 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Lab, Process, standard};
+use komainu_tests::kit::{Client, Rng};
 use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 /// The web servers, each with the port that it uses on both the VIP and the backend.
@@ -85,19 +86,16 @@ impl Request {
     }
 }
 
-/// A SplitMix64 random number generator.
-struct Rng(u64);
+/// Generates obfuscated requests.
+struct Generator(Rng);
 
-impl Rng {
+impl Generator {
     fn random_below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % bound as u64) as usize
+        self.0.random_below(bound as u64) as usize
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.random_below(choices.len())]
+        self.0.choose(choices)
     }
 
     /// Returns `usual` half of the time, and otherwise one of `others`.
@@ -110,7 +108,7 @@ impl Rng {
     }
 
     fn random_host(&mut self) -> String {
-        let name = |rng: &mut Rng| {
+        let name = |rng: &mut Generator| {
             let name = rng.pick(&[PROTECTED_HOST, SHOP_HOST, SHOP_HOST, "other.example"]);
             rng.mix_case(name) + rng.pick_default_or_alternative("", &[".", ":1", ":1", ".:80", ":", ".."])
         };
@@ -187,8 +185,7 @@ impl Rng {
 /// Sends a request on a new connection. Returns the status, or 0 if there is no response, and all
 /// bytes received.
 fn send_request(port: u16, version: HttpVersion, request: &Request) -> io::Result<(u16, String)> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(vip(0), port), TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut stream = Client::new((vip(0), port).into()).timeout(TIMEOUT).tcp_socket()?;
     let (mut status, mut received) = (0, Vec::new());
     let result = match version {
         HttpVersion::Http2 => exchange_http2(&mut stream, request, &mut status, &mut received),
@@ -422,7 +419,7 @@ fn has_forged_header(response: &str) -> bool {
 }
 
 /// Sends the examples and random requests to one web server, and returns the failures.
-fn send_requests_and_list_failures(port: u16, version: HttpVersion, rng: &mut Rng) -> Vec<String> {
+fn send_requests_and_list_failures(port: u16, version: HttpVersion, rng: &mut Generator) -> Vec<String> {
     let mut failures = Vec::new();
     for (request, expected, text) in example_requests() {
         let (status, response) = send_request(port, version, &request).unwrap();
@@ -459,7 +456,7 @@ fn no_obfuscated_request_bypasses_authentication_or_forges_an_identity() {
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
     let _servers = start_web_servers(&bed);
     bed.form_cluster(build_cluster_config);
-    let (mut rng, mut report) = (Rng(seed), Vec::new());
+    let (mut rng, mut report) = (Generator(Rng::with_state(seed)), Vec::new());
     bed.client().run_in_namespace(|| {
         for (server, port) in WEB_SERVERS {
             wait_for("the web server to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {

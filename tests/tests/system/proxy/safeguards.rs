@@ -3,7 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::Read;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
@@ -13,6 +13,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, ClusterConfigB
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, curl};
+use komainu_tests::kit::Behaviour;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, vip};
 use nix::sys::signal::{Signal, kill};
@@ -127,24 +128,19 @@ fn forwarded_for_parsing_stops_at_an_invalid_entry(bed: &TestBed) {
 }
 
 fn proxy_header_names_the_vip(bed: &TestBed) {
-    let be1 = bed.host("be1");
-    let listener = be1
-        .run_in_namespace(|| TcpListener::bind((be1.ipv4_address(SERVICE_SEGMENT), PROXY_PROTOCOL_PORT)))
-        .unwrap();
     let (sender, destinations) = mpsc::channel();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().map_while(Result::ok) {
-            // A version 2 header has 16 fixed bytes, both addresses, and both ports.
-            let mut header = [0; 52];
-            stream.read_exact(&mut header).unwrap();
-            let (address, port_at) = match header[13] {
-                0x11 => (IpAddr::from(<[u8; 4]>::try_from(&header[20..24]).unwrap()), 26),
-                _ => (IpAddr::from(<[u8; 16]>::try_from(&header[32..48]).unwrap()), 50),
-            };
-            let _ = sender
-                .send(SocketAddr::new(address, u16::from_be_bytes([header[port_at], header[port_at + 1]])));
-        }
+    let backend = Behaviour::tcp(move |connection| {
+        // A version 2 header has 16 fixed bytes, both addresses, and both ports.
+        let mut header = [0; 52];
+        connection.read_exact(&mut header)?;
+        let (address, port_at) = match header[13] {
+            0x11 => (IpAddr::from(<[u8; 4]>::try_from(&header[20..24]).unwrap()), 26),
+            _ => (IpAddr::from(<[u8; 16]>::try_from(&header[32..48]).unwrap()), 50),
+        };
+        let port = u16::from_be_bytes([header[port_at], header[port_at + 1]]);
+        sender.send(SocketAddr::new(address, port)).map_err(std::io::Error::other)
     });
+    bed.serve("be1", PROXY_PROTOCOL_PORT, backend);
     for (url, address, port) in [
         ("https://terminated.example/", vip(0), 443),
         ("https://passed.example/", vip(0), 443),
@@ -276,7 +272,7 @@ fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
 #[test]
 fn proxy_withstands_forged_addresses_and_harmful_configurations() {
     let prepare = |bed: &mut TestBed| {
-        http_service::start_header_echo_backend(bed.host("be1"));
+        http_service::start_header_echo_backend(bed);
         let bin = bed.cluster.lab.dir().join("bin");
         fs::create_dir(&bin).unwrap();
         // HAProxy's user must be able to reach the wrapper script.

@@ -12,12 +12,33 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
+use komainu_tests::kit::{Behaviour, Message, Reply};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, grpc, vip};
 
 const SITES_PAGE: &str = include_str!("../../../../docs/sites.md");
 /// The manual page that contains the example of raw HAProxy directives.
 const HTTP_PAGE: &str = include_str!("../../../../docs/http.md");
+/// The services of the manual's recipe for oauth2-proxy, with that program on a separate machine.
+const OAUTH2_PROXY_SERVICES: &str = r#"
+[[service]]
+name = "metrics"
+group = "web"
+vip = "192.0.2.100"
+port = 443
+mode = "http"
+http = { hosts = ["metrics.example.com"], tls = true, auth_url = "http://10.0.0.51:4180/" }
+backend = [{ name = "grafana", address = "10.0.0.52", port = 3000 }]
+
+[[service]]
+name = "metrics-login"
+group = "web"
+vip = "192.0.2.100"
+port = 443
+mode = "http"
+http = { hosts = ["metrics.example.com"], paths = ["/oauth2"], tls = true }
+backend = [{ name = "oauth2-proxy", address = "10.0.0.51", port = 4180 }]
+"#;
 const SITE_HOST_NAMES: [&str; 12] = [
     "www.example.com",
     "app.example.com",
@@ -55,57 +76,47 @@ fn backend_port(server: u16) -> u16 {
 }
 
 /// Echoes the request headers. Redirects `/login` and sets a cookie.
-fn application_response(head: &str) -> String {
-    match head.split(' ').nth(1) {
-        Some("/login") => "HTTP/1.1 302 Found\r\nLocation: /home?a=b\r\nSet-Cookie: sid=1; Path=/; HttpOnly\r\nConnection: close\r\n\
-                           Content-Length: 0\r\n\r\n"
-            .to_owned(),
-        _ => head.to_owned(),
+fn application_response(request: &Message) -> Reply {
+    match request.path() {
+        "/login" => {
+            Reply::status(302).header("Location: /home?a=b").header("Set-Cookie: sid=1; Path=/; HttpOnly")
+        }
+        _ => Reply::ok(&request.head),
     }
 }
 
 /// Simulates Authelia's forward authentication (`handler_authz_impl_forwardauth.go`, 4.38).
-fn authelia_response(head: &str) -> String {
-    let head = head.to_ascii_lowercase();
-    let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    if !head.starts_with("get /api/authz/forward-auth ") {
-        return "the page of Authelia".to_owned();
+fn authelia_response(request: &Message) -> Reply {
+    let header = |name: &str| request.header(name).map(str::to_ascii_lowercase);
+    if !request.head.starts_with("GET /api/authz/forward-auth ") {
+        return Reply::ok("the page of Authelia");
     }
     let all = ["x-forwarded-method", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-uri"].map(header);
-    let [Some(method), Some(proto), Some(host), Some(uri)] = all else {
-        return "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".to_owned();
-    };
+    let [Some(method), Some(proto), Some(host), Some(uri)] = all else { return Reply::status(400) };
     if header("cookie").is_some_and(|cookie| cookie.contains("authelia_session=good")) {
-        return "HTTP/1.1 200 OK\r\nRemote-User: anna\r\nRemote-Groups: staff\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".to_owned();
+        return Reply::ok("").header("Remote-User: anna").header("Remote-Groups: staff");
     }
-    let (status, to) = match header("accept").is_some_and(|accept| accept.contains("text/html")) {
-        true => (
-            "302 Found",
-            format!("Location: https://auth.example.com/?rd={proto}://{host}{uri}&rm={method}\r\n"),
-        ),
-        false => ("401 Unauthorized", String::new()),
-    };
-    format!(
-        "HTTP/1.1 {status}\r\n{to}Set-Cookie: authelia_session=new; Path=/\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
-    )
+    let login = format!("Location: https://auth.example.com/?rd={proto}://{host}{uri}&rm={method}");
+    let is_browser = header("accept").is_some_and(|accept| accept.contains("text/html"));
+    let refusal = if is_browser { Reply::status(302).header(&login) } else { Reply::status(401) };
+    refusal.header("Set-Cookie: authelia_session=new; Path=/")
 }
 
 /// Simulates oauth2-proxy with a static upstream.
-fn oauth2_proxy_response(head: &str) -> String {
-    let answer = |status: &str, headers: &str, body: &str| {
-        format!(
-            "HTTP/1.1 {status}\r\n{headers}Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        )
-    };
-    if head.starts_with("GET /oauth2/") {
-        return answer("302 Found", "Location: https://github.com/login\r\n", "");
+fn oauth2_proxy_response(request: &Message) -> Reply {
+    if request.head.starts_with("GET /oauth2/") {
+        return Reply::status(302).header("Location: https://github.com/login");
     }
-    if !head.contains("_oauth2_proxy_0=good") {
-        return answer("403 Forbidden", "Content-Type: text/html\r\n", "<a href=/oauth2/start>Sign in</a>");
+    if !request.head.contains("_oauth2_proxy_0=good") {
+        return Reply::status(403)
+            .header("Content-Type: text/html")
+            .body("<a href=/oauth2/start>Sign in</a>");
     }
-    let renewed = "Set-Cookie: _oauth2_proxy_0=good; Path=/\r\nSet-Cookie: _oauth2_proxy_1=more; Path=/\r\n";
-    answer("202 Accepted", &format!("X-Auth-Request-User: anna\r\n{renewed}"), "Authenticated")
+    Reply::status(202)
+        .header("X-Auth-Request-User: anna")
+        .header("Set-Cookie: _oauth2_proxy_0=good; Path=/")
+        .header("Set-Cookie: _oauth2_proxy_1=more; Path=/")
+        .body("Authenticated")
 }
 
 /// Returns the manual's configuration plus services with basic authentication and mTLS. `staff`
@@ -115,7 +126,7 @@ fn site_configuration(lab: &Lab, hash: &str, staff: &str) -> String {
     let examples = SITES_PAGE.split("```toml\n").skip(1).filter_map(|part| part.split("```").next());
     // Use the lab's VIP group instead of the manual's first example, which defines the group.
     let mut text = ClusterConfigBuilder::default().with_group(standard::web_group(lab)).to_toml();
-    text.extend(examples.skip(1));
+    text.extend(examples.skip(1).chain([OAUTH2_PROXY_SERVICES]));
     text = text.replace("192.0.2.100", &vip(0).to_string());
     text = text.replace("198.51.100.0/24", &lab.host("client").ipv4_address(SERVICE_SEGMENT).to_string());
     for (server, at) in EXAMPLE_BACKEND_ADDRESSES {
@@ -401,23 +412,17 @@ fn run_all_checks(checks: &[NamedFeatureTest<'_>]) {
 #[test]
 fn example_sites_from_the_manual_work() {
     let servers = |bed: &mut TestBed| {
-        let be1 = bed.host("be1");
         for (server, _) in EXAMPLE_BACKEND_ADDRESSES {
-            match server {
-                41 => http_service::start_http_backend(be1, backend_port(41), |head| {
-                    Some(authelia_response(head))
-                }),
-                51 => http_service::start_http_backend(be1, backend_port(51), |head| {
-                    Some(oauth2_proxy_response(head))
-                }),
+            let respond = match server {
+                41 => authelia_response,
+                51 => oauth2_proxy_response,
                 71 => {
-                    grpc::start_health_service(be1, backend_port(71));
+                    grpc::start_health_service(bed.host("be1"), backend_port(71));
                     continue;
                 }
-                _ => http_service::start_http_backend(be1, backend_port(server), |head| {
-                    Some(application_response(head))
-                }),
+                _ => application_response,
             };
+            bed.serve("be1", backend_port(server), Behaviour::http(respond));
         }
     };
     let first = |lab: &Lab| {

@@ -1,7 +1,5 @@
 //! A HAProxy that stalls keeps its connections, and new clients do not wait for it.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use komainu_lab::Lab;
@@ -10,6 +8,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::http_service::{proxy_pids, wait_until_owner_proxies_locally};
+use komainu_tests::kit::Session;
 use komainu_tests::vip_probe::VipProbe;
 use komainu_tests::{TestBed, TestCpuDemand, vip};
 use nix::sys::signal::{Signal, kill};
@@ -52,31 +51,11 @@ fn start_cluster(topology: StandardTopology) -> (TestBed, String) {
 }
 
 fn writer_probe(bed: &TestBed) -> VipProbe<'_, Session> {
-    VipProbe::new("the proxy", || Session::open(bed, WRITER_PORT).map_err(|e| e.to_string()))
+    VipProbe::new("the proxy", || open_session(bed, WRITER_PORT).map_err(|e| e.to_string()))
 }
 
-struct Session {
-    stream: BufReader<TcpStream>,
-    backend: String,
-}
-
-impl Session {
-    fn open(bed: &TestBed, port: u16) -> std::io::Result<Session> {
-        let stream = bed.client().run_in_namespace(|| TcpStream::connect((vip(0), port)))?;
-        stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT))?;
-        let mut stream = BufReader::new(stream);
-        let mut greeting = String::new();
-        stream.read_line(&mut greeting)?;
-        let backend = greeting.split_whitespace().next().ok_or(std::io::ErrorKind::UnexpectedEof)?.to_owned();
-        Ok(Session { stream, backend })
-    }
-
-    fn gets_echo(&mut self) -> bool {
-        let mut line = String::new();
-        self.stream.get_mut().write_all(b"ping\n").is_ok()
-            && self.stream.read_line(&mut line).is_ok()
-            && line == "ping\n"
-    }
+fn open_session(bed: &TestBed, port: u16) -> std::io::Result<Session> {
+    bed.vip_client(port).timeout(CLUSTER_STATE_WAIT_TIMEOUT).open_session()
 }
 
 /// A stopped HAProxy process, which resumes when this value is dropped.
@@ -110,22 +89,22 @@ fn assert_connections_survive_stalls(topology: StandardTopology) {
     let (bed, owner) = start_cluster(topology);
     let commands = ["status", "service set pool tcp.retries=1 --yes", "backend disable pool/be1"];
     for command in commands {
-        let mut sessions = [(); 6].map(|()| Session::open(&bed, POOL_PORT).unwrap());
+        let mut sessions = [(); 6].map(|()| open_session(&bed, POOL_PORT).unwrap());
         let stall = Stall::begin(&bed, &owner);
         let args: Vec<&str> = command.split(' ').collect();
         let stalled_pid = std::thread::scope(|scope| {
             scope.spawn(|| bed.cluster.cli_expect_success(&owner, &args).unwrap());
-            Session::open(&bed, POOL_PORT).unwrap();
+            open_session(&bed, POOL_PORT).unwrap();
             println!("With `{command}`, a new client was served after {:?}.", stall.since.elapsed());
             stall.end()
         });
         for session in &mut sessions {
-            if command.ends_with(&session.backend) {
-                let is_closed = || if session.gets_echo() { Err("open".to_owned()) } else { Ok(()) };
+            if command.ends_with(&session.greeting) {
+                let is_closed = || if session.is_working() { Err("open".to_owned()) } else { Ok(()) };
                 wait_for("the disabled backend's session to close", CLUSTER_STATE_WAIT_TIMEOUT, is_closed)
                     .unwrap();
             } else {
-                assert!(session.gets_echo(), "{command}\n{}", bed.cluster.node_log(&owner));
+                assert!(session.is_working(), "{command}\n{}", bed.cluster.node_log(&owner));
             }
         }
         drop(sessions);
@@ -149,19 +128,19 @@ fn stalled_proxy_of_a_pair_keeps_its_connections() {
 #[test]
 fn stalled_proxy_sends_nothing_to_a_former_active_backend() {
     let (bed, owner) = start_cluster(one_balancer());
-    let mut session = Session::open(&bed, WRITER_PORT).unwrap();
+    let mut session = open_session(&bed, WRITER_PORT).unwrap();
     let stall = Stall::begin(&bed, &owner);
-    Session::open(&bed, WRITER_PORT).unwrap();
+    open_session(&bed, WRITER_PORT).unwrap();
     bed.cluster
-        .cli_expect_success(&owner, &["backend", "disable", &format!("writer/{}", session.backend)])
+        .cli_expect_success(&owner, &["backend", "disable", &format!("writer/{}", session.greeting)])
         .unwrap();
     wait_for("another active backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let backend = Session::open(&bed, WRITER_PORT).map_err(|error| error.to_string())?.backend;
-        if backend == session.backend { Err(backend) } else { Ok(()) }
+        let backend = open_session(&bed, WRITER_PORT).map_err(|error| error.to_string())?.greeting;
+        if backend == session.greeting { Err(backend) } else { Ok(()) }
     })
     .unwrap();
     assert!(!proxy_pids(&bed, &owner).contains(&stall.pid));
-    assert!(!session.gets_echo());
+    assert!(!session.is_working());
 }
 
 /// Returns a cluster and its owner, whose HAProxy runs but cannot be started again.
@@ -188,10 +167,10 @@ fn start_cluster_without_successor(topology: StandardTopology) -> (TestBed, Stri
 #[test]
 fn only_proxy_serves_again_after_a_stall_if_no_successor_starts() {
     let (bed, owner) = start_cluster_without_successor(one_balancer());
-    let mut session = Session::open(&bed, POOL_PORT).unwrap();
+    let mut session = open_session(&bed, POOL_PORT).unwrap();
     Stall::begin(&bed, &owner).end();
-    assert!(session.gets_echo());
-    Session::open(&bed, POOL_PORT).unwrap();
+    assert!(session.is_working());
+    open_session(&bed, POOL_PORT).unwrap();
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::process::Process;
 use nix::sys::signal::Signal;
 
-use super::fixture::{RecipeTestFixture, require_equal, retry_until_success, vip_with_port};
+use super::fixture::{RecipeTestFixture, require_equal, retry_until_success};
 
 const DNS_PORT: u16 = 53;
 /// A query for the A record of example.com.
@@ -59,13 +59,7 @@ fn wait_for_responses_from(lab: &RecipeTestFixture, hosts: &[&str]) {
 }
 
 fn query_over_udp(lab: &RecipeTestFixture) -> io::Result<Vec<u8>> {
-    let socket = lab.test_bed.client().run_in_namespace(|| UdpSocket::bind("0.0.0.0:0"))?;
-    socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-    socket.connect(vip_with_port(DNS_PORT))?;
-    socket.send(A_RECORD_QUERY)?;
-    let mut response = [0; 512];
-    let length = socket.recv(&mut response)?;
-    Ok(response[..length].to_vec())
+    lab.test_bed.vip_client(DNS_PORT).timeout(Duration::from_secs(2)).query(A_RECORD_QUERY)
 }
 
 fn query_over_tcp(lab: &RecipeTestFixture) -> io::Result<Vec<u8>> {

@@ -4,19 +4,20 @@
 use std::fmt::Display;
 use std::fs;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip};
+use komainu_tests::kit::Client;
+use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
 
-use crate::flow_sync::{METRICS_ADDRESS, metric_value};
+use crate::flow_sync::metric_value;
+use crate::metrics::enable_metrics;
 
 /// The server machines, which have the backend addresses of the recipes.
 pub(super) const BACKEND_HOST_NAMES: [&str; 3] = ["srv1", "srv2", "srv3"];
@@ -62,10 +63,8 @@ pub(super) fn vip_with_port(port: u16) -> SocketAddr {
     (vip(0), port).into()
 }
 
-pub(super) fn connect_from_host(from: &Host, to: SocketAddr) -> io::Result<TcpStream> {
-    let stream = from.run_in_namespace(|| TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    Ok(stream)
+pub(super) fn client_on(from: &Host, to: SocketAddr) -> Client {
+    Client::new(to).on(from).connect_timeout(CONNECT_TIMEOUT)
 }
 
 /// Waits on an idle connection, without sending anything, and returns the time at which it was
@@ -77,23 +76,6 @@ pub(super) fn wait_until_closed(stream: &TcpStream) -> Instant {
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "the idle connection was not closed");
     }
     Instant::now()
-}
-
-/// Starts a mock server that calls `handle` on a new thread for each connection.
-pub(super) fn start_fake_server(
-    host: &Host,
-    port: u16,
-    handle: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static,
-) {
-    let listener =
-        host.run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
-    let handle = Arc::new(handle);
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let handle = handle.clone();
-            std::thread::spawn(move || handle(stream));
-        }
-    });
 }
 
 /// The time window within which a backend was marked down. The test polls `status`, so it knows
@@ -129,12 +111,7 @@ impl RecipeTestFixture {
             host.loopback_addresses.clear();
         }
         let lab = RecipeTestFixture { test_bed: TestBed::new_stopped(TestCpuDemand::Shared, topology) };
-        for node in BALANCER_NAMES {
-            lab.test_bed
-                .cluster
-                .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
-                .unwrap();
-        }
+        enable_metrics(&lab.test_bed, &BALANCER_NAMES);
         fs::create_dir(lab.data_dir()).unwrap();
         lab
     }
@@ -150,12 +127,12 @@ impl RecipeTestFixture {
 
     /// Connects the client to a port of the VIP.
     pub(super) fn connect(&self, port: u16) -> io::Result<TcpStream> {
-        connect_from_host(self.test_bed.client(), vip_with_port(port))
+        client_on(self.test_bed.client(), vip_with_port(port)).tcp_socket()
     }
 
     /// Connects the client directly to a server, bypassing the balancers.
     pub(super) fn connect_directly(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        connect_from_host(self.test_bed.client(), (self.host_ipv4_address(host), port).into())
+        client_on(self.test_bed.client(), (self.host_ipv4_address(host), port).into()).tcp_socket()
     }
 
     /// Starts the nodes and applies a configuration from the recipes page. The configuration

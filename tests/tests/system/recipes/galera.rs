@@ -12,8 +12,8 @@ use komainu_lab::process::Process;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
 use super::fixture::{
-    BACKEND_HOST_NAMES, RecipeTestFixture, SERVER_START_TIMEOUT, code_blocks, connect_from_host,
-    require_equal, retry_until_success, vip_with_port, wait_until_closed,
+    BACKEND_HOST_NAMES, RecipeTestFixture, SERVER_START_TIMEOUT, client_on, code_blocks, require_equal,
+    retry_until_success, vip_with_port, wait_until_closed,
 };
 use super::sql_clients::MysqlSession;
 
@@ -162,7 +162,7 @@ impl DatabaseWriteWorkload {
         // Hold the lock while connecting, so that the Galera node names are recorded in the order
         // of the connections.
         let mut nodes = self.galera_nodes_in_connection_order.lock().unwrap();
-        let mut session = MysqlSession::open(connect_from_host(client, vip_with_port(MYSQL_PORT))?)?;
+        let mut session = MysqlSession::open(client_on(client, vip_with_port(MYSQL_PORT)).tcp_socket()?)?;
         nodes.push(session.query("SELECT @@wsrep_node_name")?);
         nodes.dedup();
         drop(nodes);

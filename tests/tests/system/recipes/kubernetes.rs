@@ -2,27 +2,21 @@
 //! name over HTTPS.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_tests::http_service::tls_client;
+use komainu_tests::kit::{Behaviour, Connection, Reply, Request, tls};
 use komainu_tests::pki::CertificateAuthority;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 
 use super::fixture::{
-    BACKEND_HOST_NAMES, RecipeTestFixture, connect_from_host, require_equal, retry_until_success,
-    start_fake_server, vip_with_port, wait_until_closed,
+    BACKEND_HOST_NAMES, RecipeTestFixture, client_on, require_equal, retry_until_success, vip_with_port,
+    wait_until_closed,
 };
 
 const API_SERVER_PORT: u16 = 6443;
 const CONTROL_PLANE_ADDRESS: &str = "192.0.2.100";
-
-type KubernetesApiConnection = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
 #[test]
 fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
@@ -47,7 +41,7 @@ fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
     ready[1].store(false, Ordering::Relaxed);
     for (watch, server) in &mut watches {
         if server == "srv2" {
-            wait_until_closed(&watch.get_ref().sock);
+            wait_until_closed(watch.socket());
         } else {
             assert_eq!(read_server_name(watch).unwrap(), *server);
         }
@@ -62,25 +56,14 @@ fn start_server(
     authority: &CertificateAuthority,
     host: &'static str,
 ) -> Arc<AtomicBool> {
-    let issued = authority.issue("kube-apiserver", CONTROL_PLANE_ADDRESS);
-    let certificate = CertificateDer::from_pem_slice(issued.cert.as_bytes()).unwrap();
-    let key = PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap();
-    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let config = Arc::new(builder.with_single_cert(vec![certificate], key).unwrap());
+    let config = tls::server(&authority.issue("kube-apiserver", CONTROL_PLANE_ADDRESS));
     let flag = Arc::new(AtomicBool::new(true));
     let ready = flag.clone();
-    start_fake_server(lab.test_bed.host(host), API_SERVER_PORT, move |stream| {
-        let mut tls =
-            BufReader::new(StreamOwned::new(ServerConnection::new(config.clone()).unwrap(), stream));
-        loop {
-            let head = read_head(&mut tls)?;
-            let fails = head.starts_with("GET /readyz ") && !ready.load(Ordering::Relaxed);
-            let status = if fails { "500 Internal Server Error" } else { "200 OK" };
-            let response = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nServer: {host}\r\n\r\n");
-            tls.get_mut().write_all(response.as_bytes())?;
-        }
+    let server = Behaviour::http(move |request| {
+        let fails = request.path() == "/readyz" && !ready.load(Ordering::Relaxed);
+        Reply::status(if fails { 500 } else { 200 }).header(&format!("Server: {host}")).keep_alive()
     });
+    lab.test_bed.serve(host, API_SERVER_PORT, server.over_tls(config));
     flag
 }
 
@@ -89,16 +72,17 @@ fn connect_until_api_servers_reached(
     lab: &RecipeTestFixture,
     authority: &CertificateAuthority,
     servers: &[&str],
-) -> Vec<(KubernetesApiConnection, String)> {
+) -> Vec<(Connection, String)> {
     retry_until_success(
         &format!("watches on {servers:?}"),
         CLUSTER_STATE_WAIT_TIMEOUT,
         || -> io::Result<_> {
             let mut watches = Vec::new();
             for _ in 0..9 {
-                let stream = connect_from_host(lab.test_bed.host("srv1"), vip_with_port(API_SERVER_PORT))?;
-                let mut watch =
-                    BufReader::new(StreamOwned::new(tls_client(authority, CONTROL_PLANE_ADDRESS), stream));
+                let client = client_on(lab.test_bed.host("srv1"), vip_with_port(API_SERVER_PORT));
+                let mut watch = client
+                    .tls(&tls::trusting(&authority.certificate_pem()), CONTROL_PLANE_ADDRESS)
+                    .connect()?;
                 let server = read_server_name(&mut watch)?;
                 watches.push((watch, server));
             }
@@ -109,17 +93,6 @@ fn connect_until_api_servers_reached(
     )
 }
 
-fn read_server_name(watch: &mut KubernetesApiConnection) -> io::Result<String> {
-    watch.get_mut().write_all(b"GET /api HTTP/1.1\r\nHost: kubernetes\r\n\r\n")?;
-    Ok(read_head(watch)?.split_whitespace().next_back().unwrap().to_owned())
-}
-
-fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        if reader.read_line(&mut head)? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(head)
+fn read_server_name(watch: &mut Connection) -> io::Result<String> {
+    Ok(Request::get("/api").host("kubernetes").send_on(watch)?.header("server").unwrap().to_owned())
 }

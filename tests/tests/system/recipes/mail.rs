@@ -1,25 +1,21 @@
 //! Postfix and Dovecot behind the TCP proxy, with the PROXY protocol.
 
 use std::fs;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{self, BufRead};
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_tests::http_service::tls_client;
+use komainu_tests::kit::{Connection, tls};
 use komainu_tests::pki::CertificateAuthority;
-use rustls::{ClientConnection, StreamOwned};
 
 use super::fixture::{
-    RecipeTestFixture, SERVER_START_TIMEOUT, code_blocks, require_equal, retry_until_success,
-    wait_until_closed,
+    RecipeTestFixture, SERVER_START_TIMEOUT, client_on, code_blocks, require_equal, retry_until_success,
+    vip_with_port, wait_until_closed,
 };
 
 const RECIPE_SECTION_HEADING: &str = "Mail";
 const HOST_NAME: &str = "mail.example.com";
 const MAIL_SERVERS: [&str; 2] = ["srv1", "srv2"];
-
-type ImapSession = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
 #[test]
 #[ignore = "long"]
@@ -82,7 +78,7 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
 
     lab.test_bed.cluster.lab.unplug_cable(&active, SERVICE_SEGMENT).unwrap();
     servers[failing].sigkill();
-    wait_until_closed(&imap.get_ref().sock);
+    wait_until_closed(imap.socket());
     lab.wait_for_backend_health("smtp", ["mail1", "mail2"][failing], "down");
     assert_all_mail_reaches_host(&lab, &authority, survivor);
 
@@ -102,7 +98,7 @@ fn assert_all_mail_reaches_host(lab: &RecipeTestFixture, authority: &Certificate
 
 /// Sends a message through the VIP, and returns the name of the server that accepted it.
 fn send_mail(lab: &RecipeTestFixture, recipient: &str) -> io::Result<String> {
-    let mut smtp = BufReader::new(lab.connect(25)?);
+    let mut smtp = client_on(lab.test_bed.client(), vip_with_port(25)).connect()?;
     let greeting = send_command(&mut smtp, "", "220 ")?;
     send_command(&mut smtp, "HELO client.example.org\r\n", "250 ")?;
     send_command(&mut smtp, "MAIL FROM:<>\r\n", "250 ")?;
@@ -119,8 +115,9 @@ fn send_mail(lab: &RecipeTestFixture, recipient: &str) -> io::Result<String> {
 }
 
 /// Logs in over IMAPS, and returns the session with the name of its server.
-fn log_in(lab: &RecipeTestFixture, authority: &CertificateAuthority) -> io::Result<(ImapSession, String)> {
-    let mut imap = BufReader::new(StreamOwned::new(tls_client(authority, HOST_NAME), lab.connect(993)?));
+fn log_in(lab: &RecipeTestFixture, authority: &CertificateAuthority) -> io::Result<(Connection, String)> {
+    let client = client_on(lab.test_bed.client(), vip_with_port(993));
+    let mut imap = client.tls(&tls::trusting(&authority.certificate_pem()), HOST_NAME).connect()?;
     let greeting = send_command(&mut imap, "", "* OK [CAPABILITY")?;
     send_command(&mut imap, "a LOGIN user secret\r\n", "a OK")?;
     Ok((imap, server_name_from_greeting(&greeting)))
@@ -131,12 +128,8 @@ fn server_name_from_greeting(greeting: &str) -> String {
 }
 
 /// Sends `request`, and returns the response up to the first line that starts with `last_line`.
-fn send_command(
-    peer: &mut BufReader<impl Read + Write>,
-    request: &str,
-    last_line: &str,
-) -> io::Result<String> {
-    peer.get_mut().write_all(request.as_bytes())?;
+fn send_command(peer: &mut Connection, request: &str, last_line: &str) -> io::Result<String> {
+    peer.send(request)?;
     let mut response = String::new();
     loop {
         let start = response.len();

@@ -2,20 +2,16 @@
 //! request and then send their name.
 
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, TcpStream};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
-use komainu_tests::RESPONSE_TIMEOUT;
-use socket2::{Domain, Socket, Type};
+use komainu_tests::kit::Behaviour;
 
-use super::fixture::{
-    RecipeTestFixture, require_equal, retry_until_success, start_fake_server, vip_with_port,
-    wait_until_closed,
-};
+use super::fixture::{RecipeTestFixture, require_equal, retry_until_success, wait_until_closed};
 
 const RDP_PORT: u16 = 3389;
 /// An X.224 connection request that offers TLS and CredSSP (MS-RDPBCGR, 2.2.1.1).
@@ -81,25 +77,22 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
 fn start_server(lab: &RecipeTestFixture, host: &'static str) -> Arc<AtomicBool> {
     let flag = Arc::new(AtomicBool::new(false));
     let hangs = flag.clone();
-    start_fake_server(lab.test_bed.host(host), RDP_PORT, move |mut stream| {
+    let server = Behaviour::tcp(move |stream| {
         let mut request = [0; X224_CONNECTION_REQUEST.len()];
         stream.read_exact(&mut request)?;
         require_equal(request, X224_CONNECTION_REQUEST)?;
         if !hangs.load(Ordering::Relaxed) {
             stream.write_all(&[&X224_CONNECTION_CONFIRM, host.as_bytes()].concat())?;
         }
-        io::copy(&mut stream, &mut io::sink()).map(drop)
+        stream.read_until_closed().map(drop)
     });
+    lab.test_bed.serve(host, RDP_PORT, server);
     flag
 }
 
 /// Connects from the address `client`, and returns the connection with the name of its server.
 fn log_in(lab: &RecipeTestFixture, client: IpAddr) -> io::Result<(TcpStream, String)> {
-    let socket = lab.test_bed.client().run_in_namespace(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
-    socket.bind(&SocketAddr::new(client, 0).into())?;
-    socket.connect_timeout(&vip_with_port(RDP_PORT).into(), RESPONSE_TIMEOUT)?;
-    let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    let mut stream = lab.test_bed.vip_client(RDP_PORT).source(client).tcp_socket()?;
     stream.write_all(&X224_CONNECTION_REQUEST)?;
     let mut response = [0; X224_CONNECTION_CONFIRM.len() + "srv1".len()];
     stream.read_exact(&mut response)?;

@@ -1,7 +1,6 @@
 //! In a planned switchover, the router may send a SYN to one balancer and its reply to the other.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use komainu_lab::Host;
@@ -12,6 +11,7 @@ use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, get};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::bird::{self, ROUTED_VIPS};
+use komainu_tests::kit::{Client, Connection};
 use komainu_tests::{
     GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, with_data_path, with_tolerant_health_checks,
 };
@@ -35,20 +35,11 @@ fn count_retransmitted_syns(host: &Host) -> u64 {
     counters.find(|(name, _)| *name == "TCPSynRetrans").unwrap().1.parse().unwrap()
 }
 
-fn read_line(connection: &mut BufReader<TcpStream>) -> String {
-    let mut line = String::new();
-    connection.read_line(&mut line).unwrap();
-    line
-}
-
 /// Opens a connection to the echo service, and waits for the backend's greeting.
-fn connect(host: &Host) -> BufReader<TcpStream> {
-    let target = SocketAddr::new(ROUTED_VIPS[0], ECHO_PORT);
-    let stream = host.run_in_namespace(|| TcpStream::connect_timeout(&target, RESPONSE_TIMEOUT)).unwrap();
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-    let mut connection = BufReader::new(stream);
-    assert!(read_line(&mut connection).starts_with("be"));
-    connection
+fn connect(host: &Host) -> Connection {
+    let session = Client::new((ROUTED_VIPS[0], ECHO_PORT).into()).on(host).open_session().unwrap();
+    assert!(session.greeting.starts_with("be"));
+    session.connection
 }
 
 /// Static routes stand in for BGP, so that the test decides which balancer gets which packets.
@@ -107,8 +98,8 @@ fn split_handshakes_need_no_second_syn() {
     })
     .unwrap();
     for connection in &mut connections {
-        connection.get_mut().write_all(b"hello\n").unwrap();
-        assert_eq!(read_line(connection), "hello\n");
+        connection.send("hello\n").unwrap();
+        assert_eq!(connection.next_line().unwrap(), "hello");
     }
 }
 

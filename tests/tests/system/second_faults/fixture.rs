@@ -89,8 +89,7 @@ impl Site {
         let listen = [ListenSpec::Http((Ipv6Addr::UNSPECIFIED, FLOATING_PORT).into())];
         let programs = BALANCERS.map(|node| Server::start(bed.host(node), node, &listen).unwrap()).into();
         prepare(&bed);
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         add_certificate(&bed);
         bed.cluster.apply_config("lb1", &cluster_config(&bed)).unwrap();
         bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();

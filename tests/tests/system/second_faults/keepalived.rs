@@ -1,7 +1,7 @@
 //! Measures keepalived's gaps for the same failures. It has no witness, so only the last step counts.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Read;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
@@ -9,6 +9,7 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
 use komainu_tests::https::RequestRepeater;
+use komainu_tests::kit::Client;
 use komainu_tests::{TestCpuDemand, TestRunPermit};
 
 use super::fixture::REQUEST_TIMEOUT;
@@ -19,12 +20,8 @@ const ADVERT_INTERVAL: AdvertInterval = AdvertInterval(1000);
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
 
 fn is_echoed(service: SocketAddr) -> bool {
-    let exchange = |mut stream: TcpStream| {
-        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-        stream.write_all(b"hello\n")?;
-        stream.read_exact(&mut [0])
-    };
-    TcpStream::connect_timeout(&service, REQUEST_TIMEOUT).and_then(exchange).is_ok()
+    let connection = Client::new(service).timeout(REQUEST_TIMEOUT).open_with(b"hello\n");
+    connection.and_then(|mut connection| connection.read_exact(&mut [0])).is_ok()
 }
 
 /// The kernel would keep forwarding without keepalived, so a crash also unplugs the node.

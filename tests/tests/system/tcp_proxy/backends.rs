@@ -8,12 +8,13 @@ use komainu_lab::cluster::document::{Service, http_check_toml};
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::send_requests;
+use komainu_tests::kit::Connection;
 use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::clients::fetch_backend_greeting_over_tls;
-use super::greeting_server::{self, Client, fetch_greeting};
+use super::greeting_server::{self, begin_transaction, fetch_greeting};
 use super::{Fixture, service_with_backend_count, tcp_mode_service, wait_until};
 
 const POOL_SERVICE_PORT: u16 = 25;
@@ -62,24 +63,21 @@ fn web_backends(fixture: &Fixture) -> Vec<String> {
 /// The environment variable `KOMAINU_HELD` sets the number of additional idle clients in this test.
 fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
     let open = |fixture: &Fixture| {
-        [POOL_SERVICE_PORT, ACTIVE_BACKUP_PORT]
-            .map(|port| Client::begin_transaction_on_backend(&fixture.test_bed, port, "be1"))
+        [POOL_SERVICE_PORT, ACTIVE_BACKUP_PORT].map(|port| begin_transaction(&fixture.test_bed, port, "be1"))
     };
     let in_replaced_process = open(fixture);
     fixture.reload_proxies();
-    let mut doomed: Vec<Client> = in_replaced_process.into_iter().chain(open(fixture)).collect();
+    let mut doomed: Vec<Connection> = in_replaced_process.into_iter().chain(open(fixture)).collect();
     let held = std::env::var("KOMAINU_HELD").ok().and_then(|count| count.parse().ok()).unwrap_or(20);
-    doomed.extend(
-        (0..held).map(|_| Client::begin_transaction_on_backend(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be1")),
-    );
+    doomed.extend((0..held).map(|_| begin_transaction(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be1")));
     let mut spared = [(KEEP_CONNECTIONS_PORT, "be1"), (POOL_SERVICE_PORT, "be2")]
-        .map(|(port, name)| Client::begin_transaction_on_backend(&fixture.test_bed, port, name));
-    assert!(doomed.iter_mut().all(|client| client.receives_echo("still open")));
+        .map(|(port, name)| begin_transaction(&fixture.test_bed, port, name));
+    assert!(doomed.iter_mut().all(|client| client.echoes("still open")));
     assert_eq!(web_backends(fixture), ["be1"]);
 
     fixture.set_backend_health("pool", "be1", "down");
     let marked_down = Instant::now();
-    assert!(doomed.iter_mut().all(Client::is_closed_by_proxy));
+    assert!(doomed.iter_mut().all(Connection::is_closed_by_peer));
     wait_until("the transactions to end", || fixture.greeting_servers.open_transaction_count("be1") == 1);
     println!(
         "{} connections were closed at both ends {:?} after status showed the backend as down",
@@ -88,20 +86,20 @@ fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
     );
     fixture.set_backend_health("kept", "be1", "down");
     assert!(spared[0].receives_nothing_for(Duration::from_millis(300)));
-    assert!(spared.iter_mut().all(|client| client.receives_echo("still open")));
+    assert!(spared.iter_mut().all(|client| client.echoes("still open")));
     wait_until("the HTTP service to switch", || web_backends(fixture) == ["be2"]);
 
     // Without failback, the second backend stays active.
-    let mut writer = Client::begin_transaction_on_backend(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be2");
+    let mut writer = begin_transaction(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be2");
     fixture.set_backend_health("writer", "be1", "up");
-    drop(Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, "be1"));
+    drop(begin_transaction(&fixture.test_bed, POOL_SERVICE_PORT, "be1"));
     assert!(
         (0..6).all(|_| fetch_greeting(&fixture.test_bed, ACTIVE_BACKUP_PORT).unwrap() == "be2")
-            && writer.receives_echo("still open")
+            && writer.echoes("still open")
     );
     // Failback closes the connections of a backend that is still healthy.
     fixture.change_service("writer", |service| service.extra_toml += "\nfailback = true");
-    assert!(writer.is_closed_by_proxy());
+    assert!(writer.is_closed_by_peer());
     wait_until("the first backend to be active", || {
         fetch_greeting(&fixture.test_bed, ACTIVE_BACKUP_PORT).is_ok_and(|name| name == "be1")
     });
@@ -109,14 +107,14 @@ fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
 
 fn drained_backend_keeps_its_connections_until_it_is_disabled(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
-    let mut client = Client::begin_transaction_on_backend(bed, POOL_SERVICE_PORT, "be2");
+    let mut client = begin_transaction(bed, POOL_SERVICE_PORT, "be2");
     bed.cluster.cli_expect_success("wit", &["backend", "drain", "pool/be2"]).unwrap();
     wait_until("new connections to avoid be2", || {
         (0..4).all(|_| fetch_greeting(bed, POOL_SERVICE_PORT).unwrap() == "be1")
     });
-    assert!(client.receives_echo("still open"));
+    assert!(client.echoes("still open"));
     bed.cluster.cli_expect_success("wit", &["backend", "disable", "pool/be2"]).unwrap();
-    assert!(client.is_closed_by_proxy());
+    assert!(client.is_closed_by_peer());
     wait_until("the transaction to end", || fixture.greeting_servers.open_transaction_count("be2") == 0);
     bed.cluster.cli_expect_success("wit", &["backend", "enable", "pool/be2"]).unwrap();
 }
@@ -125,8 +123,8 @@ fn old_haproxy_gets_backend_updates_after_a_pause(fixture: &mut Fixture) {
     wait_until("the replaced processes to exit", || {
         http_service::all_proxy_pids(&fixture.test_bed).len() == 2
     });
-    let [mut spared, mut doomed] = ["be1", "be2"]
-        .map(|name| Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, name));
+    let [mut spared, mut doomed] =
+        ["be1", "be2"].map(|name| begin_transaction(&fixture.test_bed, POOL_SERVICE_PORT, name));
     let old =
         Pid::from_raw(http_service::proxy_pids(&fixture.test_bed, &fixture.test_bed.wait_for_owner())[0]);
     let sockets = fixture.control_sockets();
@@ -149,11 +147,11 @@ fn old_haproxy_gets_backend_updates_after_a_pause(fixture: &mut Fixture) {
     run("enable", "pool/be2");
     std::thread::sleep(HAPROXY_PAUSE_DURATION.saturating_sub(stopped.elapsed()));
     kill(old, Signal::SIGCONT).unwrap();
-    assert!(doomed.is_closed_by_proxy());
-    assert!(spared.receives_echo("still open"));
+    assert!(doomed.is_closed_by_peer());
+    assert!(spared.echoes("still open"));
 
     run("disable", "pool/be1");
-    assert!(spared.is_closed_by_proxy());
+    assert!(spared.is_closed_by_peer());
     run("enable", "pool/be1");
 }
 
@@ -162,14 +160,14 @@ fn backends_change_without_a_reload(fixture: &mut Fixture) {
         http_service::all_proxy_pids(&fixture.test_bed).len() == 2
     });
     let processes = http_service::all_proxy_pids(&fixture.test_bed);
-    let [mut removed, mut moved] = ["be1", "be2"]
-        .map(|name| Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, name));
+    let [mut removed, mut moved] =
+        ["be1", "be2"].map(|name| begin_transaction(&fixture.test_bed, POOL_SERVICE_PORT, name));
     let third = fixture.test_bed.host("be3").ipv4_address(SERVICE_SEGMENT);
     fixture.change_service("pool", |service| {
         service.backends = vec![("be2".to_owned(), (third, greeting_server::GREETING_PORT).into())]
     });
-    assert!(removed.is_closed_by_proxy() && moved.is_closed_by_proxy());
-    drop(Client::begin_transaction_on_backend(&fixture.test_bed, POOL_SERVICE_PORT, "be3"));
+    assert!(removed.is_closed_by_peer() && moved.is_closed_by_peer());
+    drop(begin_transaction(&fixture.test_bed, POOL_SERVICE_PORT, "be3"));
 
     fixture.change_service("tls", |service| {
         service.backends = vec![("new".to_owned(), (third, greeting_server::PROXY_PROTOCOL_PORT).into())]
@@ -183,13 +181,12 @@ fn backends_change_without_a_reload(fixture: &mut Fixture) {
 
 fn connection_survives_a_switchover(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
-    let (owner, mut client) =
-        (bed.wait_for_owner(), Client::begin_transaction_on_backend(bed, ACTIVE_BACKUP_PORT, "be1"));
+    let (owner, mut client) = (bed.wait_for_owner(), begin_transaction(bed, ACTIVE_BACKUP_PORT, "be1"));
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
-    let mut new = Client::begin_transaction_on_backend(bed, ACTIVE_BACKUP_PORT, "be1");
-    assert!(client.receives_echo("still open"));
+    let mut new = begin_transaction(bed, ACTIVE_BACKUP_PORT, "be1");
+    assert!(client.echoes("still open"));
     // Disabling a backend must close its connections on both balancers.
     bed.cluster.cli_expect_success("wit", &["backend", "disable", "writer/be1"]).unwrap();
-    assert!(client.is_closed_by_proxy() && new.is_closed_by_proxy());
+    assert!(client.is_closed_by_peer() && new.is_closed_by_peer());
 }

@@ -1,6 +1,6 @@
 //! Tests the settings of mode `tcp` whose effects are visible to clients and backends.
 
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -8,11 +8,11 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::kit::Client;
 use komainu_tests::{TestBed, http_service, https, vip};
-use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
-use super::greeting_server::{self, Client, fetch_greeting, read_line};
+use super::greeting_server::{self, begin_transaction, connect, fetch_greeting, half_close_and_read_reply};
 use super::{CERTIFICATE_HOST_NAME, Fixture, service_with_backend_count, tcp_mode_service, wait_until};
 
 /// A port on which no backend listens.
@@ -75,10 +75,11 @@ fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
 /// sends.
 pub fn fetch_backend_greeting_over_tls(bed: &TestBed) -> io::Result<String> {
     let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
-    let tls = ClientConnection::new(config, CERTIFICATE_HOST_NAME.try_into().unwrap()).unwrap();
-    let client =
-        bed.client().run_in_namespace(|| Client::connect_in_current_netns(None, (vip(0), 465).into()))?;
-    read_line(&mut StreamOwned::new(tls, client.0))
+    bed.vip_client(465)
+        .timeout(CLUSTER_STATE_WAIT_TIMEOUT)
+        .tls(&config, CERTIFICATE_HOST_NAME)
+        .connect()?
+        .next_line()
 }
 
 fn proxy_header_names_the_client_and_the_vip(fixture: &mut Fixture) {
@@ -87,35 +88,35 @@ fn proxy_header_names_the_client_and_the_vip(fixture: &mut Fixture) {
         [host.ipv4_address(SERVICE_SEGMENT), host.ipv6_address(SERVICE_SEGMENT)].into_iter().enumerate()
     {
         let at = SocketAddr::new(vip(family), 25);
-        let mut client = host.run_in_namespace(|| Client::connect_in_current_netns(None, at)).unwrap();
-        let line = client.read_line().unwrap();
+        let mut client = Client::new(at).on(host).timeout(CLUSTER_STATE_WAIT_TIMEOUT).connect().unwrap();
+        let line = client.next_line().unwrap();
         assert!(line.ends_with(&format!(" {own} {at}")), "{line}");
-        assert!(client.receives_echo("HELO") && client.half_close_and_read_reply());
+        assert!(client.echoes("HELO") && half_close_and_read_reply(client));
     }
     let line = fetch_backend_greeting_over_tls(bed).unwrap();
     assert!(line.ends_with(&format!(" {} {}:465 tls", host.ipv4_address(SERVICE_SEGMENT), vip(0))), "{line}");
 }
 
 fn access_rules_use_the_proxy_protocol_address(fixture: &mut Fixture) {
-    let connect = |source: &str| {
-        let mut client = Client::connect(&fixture.test_bed, 26);
-        client.0.write_all(format!("PROXY TCP4 {source} 203.0.113.1 4000 25\r\n").as_bytes()).unwrap();
+    let connect_as = |source: &str| {
+        let mut client = connect(&fixture.test_bed, 26);
+        client.send(&format!("PROXY TCP4 {source} 203.0.113.1 4000 25\r\n")).unwrap();
         client
     };
-    let line = connect("198.51.100.7").read_line().unwrap();
+    let line = connect_as("198.51.100.7").next_line().unwrap();
     assert!(line.ends_with(" 198.51.100.7 203.0.113.1:25"), "{line}");
-    assert!(connect("198.51.100.9").is_closed_by_proxy());
+    assert!(connect_as("198.51.100.9").is_closed_by_peer());
 }
 
 fn connection_over_the_limit_waits_in_the_queue(fixture: &mut Fixture) {
-    let first = Client::begin_transaction_on_backend(&fixture.test_bed, 27, "be1");
-    let mut second = Client::connect(&fixture.test_bed, 27);
+    let first = begin_transaction(&fixture.test_bed, 27, "be1");
+    let mut second = connect(&fixture.test_bed, 27);
     assert!(second.receives_nothing_for(Duration::from_millis(500)));
-    assert!(first.half_close_and_read_reply());
-    assert_eq!(second.read_line().unwrap(), "be1");
+    assert!(half_close_and_read_reply(first));
+    assert_eq!(second.next_line().unwrap(), "be1");
 
-    let _first = Client::begin_transaction_on_backend(&fixture.test_bed, 28, "be1");
-    assert!(Client::connect(&fixture.test_bed, 28).is_closed_by_proxy());
+    let _first = begin_transaction(&fixture.test_bed, 28, "be1");
+    assert!(connect(&fixture.test_bed, 28).is_closed_by_peer());
 }
 
 fn refused_connection_is_retried_on_another_backend(fixture: &mut Fixture) {
@@ -136,10 +137,10 @@ fn connection_is_logged_and_counted(fixture: &mut Fixture) {
         };
         wait_for("the counters", CLUSTER_STATE_WAIT_TIMEOUT, check).unwrap();
     };
-    let client = Client::begin_transaction_on_backend(bed, 31, "be1");
-    let port = client.0.local_addr().unwrap().port();
+    let client = begin_transaction(bed, 31, "be1");
+    let port = client.socket().local_addr().unwrap().port();
     wait_for_counters(|[open, total, ..]| open == Some(1) && total == Some(1));
-    assert!(client.half_close_and_read_reply());
+    assert!(half_close_and_read_reply(client));
     wait_for_counters(|now| now == [0, 1, 6, 14].map(Some));
 
     let owner = bed.wait_for_owner();
@@ -161,12 +162,8 @@ fn connection_is_logged_and_counted(fixture: &mut Fixture) {
 }
 
 fn denied_and_rate_limited_clients_are_disconnected(fixture: &mut Fixture) {
-    let try_greeting = |port| {
-        fixture
-            .test_bed
-            .client()
-            .run_in_namespace(|| Client::connect_in_current_netns(None, (vip(0), port).into())?.read_line())
-    };
+    let try_greeting =
+        |port| fixture.test_bed.vip_client(port).timeout(CLUSTER_STATE_WAIT_TIMEOUT).open_session();
     assert!(try_greeting(32).is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock));
     assert!(try_greeting(33).is_ok());
     wait_until("the rate limit to reject a client", || (0..10).any(|_| try_greeting(33).is_err()));
@@ -175,8 +172,8 @@ fn denied_and_rate_limited_clients_are_disconnected(fixture: &mut Fixture) {
 
 fn idle_connection_is_closed(fixture: &mut Fixture) {
     let started = Instant::now();
-    let mut client = Client::begin_transaction_on_backend(&fixture.test_bed, 34, "be1");
-    assert!(client.is_closed_by_proxy());
+    let mut client = begin_transaction(&fixture.test_bed, 34, "be1");
+    assert!(client.is_closed_by_peer());
     assert!(started.elapsed() >= Duration::from_millis(1400), "closed after {:?}", started.elapsed());
 }
 

@@ -9,9 +9,10 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::wait_for;
 use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::kit::Connection;
 use komainu_tests::{GROUP_NAME, TestBed, http_service, vip};
 
-use super::greeting_server::{Client, fetch_greeting};
+use super::greeting_server::{begin_transaction, connect, fetch_greeting, half_close_and_read_reply};
 use super::{Fixture, service_with_backend_count, wait_until};
 
 const SERVICE_PORT: u16 = 25;
@@ -39,7 +40,7 @@ fn session_of_a_vanished_client_is_closed() {
     let fixture = Fixture::start(build_test_services);
     let bed = &fixture.test_bed;
     let backend = fetch_greeting(bed, SERVICE_PORT).unwrap();
-    let client = Client::begin_transaction_on_backend(bed, SERVICE_PORT, &backend);
+    let client = begin_transaction(bed, SERVICE_PORT, &backend);
     wait_for_keepalive_timer(bed, &client);
     bed.cluster.lab.unplug_cable("client", SERVICE_SEGMENT).unwrap();
     let vanished_at = Instant::now();
@@ -52,17 +53,17 @@ fn session_of_a_vanished_client_is_closed() {
 }
 
 fn proxy_runs_a_keepalive_timer_for_each_client(fixture: &mut Fixture) {
-    let mut client = Client::connect(&fixture.test_bed, SERVICE_PORT);
-    client.read_line().unwrap();
+    let mut client = connect(&fixture.test_bed, SERVICE_PORT);
+    client.next_line().unwrap();
     wait_for_keepalive_timer(&fixture.test_bed, &client);
 }
 
 /// Waits until the proxy's socket runs its keepalive timer. Until the client has acknowledged all
 /// data, the retransmission timer runs instead.
-fn wait_for_keepalive_timer(bed: &TestBed, client: &Client) {
+fn wait_for_keepalive_timer(bed: &TestBed, client: &Connection) {
     /// The value of the column `tr` in `/proc/net/tcp` for a running keepalive timer.
     const KEEPALIVE_TIMER: &str = "02:";
-    let client_port = format!(":{:04X}", client.0.local_addr().unwrap().port());
+    let client_port = format!(":{:04X}", client.socket().local_addr().unwrap().port());
     let has_timer = |node: &str| {
         let sockets =
             fs::read_to_string(format!("/proc/{}/net/tcp", bed.cluster.node_process(node).pid())).unwrap();
@@ -97,8 +98,8 @@ fn client_that_moved_on_one_balancer_moves_on_the_other(fixture: &mut Fixture) {
         });
     };
     http_service::wait_until_owner_proxies_locally(bed, "sticky", vip(0));
-    let mut idle = Client::connect(bed, SERVICE_PORT);
-    let first = idle.read_line().unwrap();
+    let mut idle = connect(bed, SERVICE_PORT);
+    let first = idle.next_line().unwrap();
     wait_until_tables_agree();
 
     switch_over();
@@ -109,6 +110,6 @@ fn client_that_moved_on_one_balancer_moves_on_the_other(fixture: &mut Fixture) {
 
     switch_over();
     assert_ne!(fetch_greeting(bed, SERVICE_PORT).unwrap(), first, "while the idle connection is open");
-    assert!(idle.half_close_and_read_reply());
+    assert!(half_close_and_read_reply(idle));
     assert_ne!(fetch_greeting(bed, SERVICE_PORT).unwrap(), first, "after it has closed");
 }

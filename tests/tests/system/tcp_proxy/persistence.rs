@@ -1,6 +1,5 @@
 //! Source IP persistence in the modes `tcp` and `http`.
 
-use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -9,9 +8,10 @@ use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT};
 use komainu_lab::{Host, Lab};
+use komainu_tests::kit::{Behaviour, Client, Connection, Reply, Request};
 use komainu_tests::{http_service, vip};
 
-use super::greeting_server::{Client, fetch_greeting};
+use super::greeting_server::{connect, fetch_greeting, half_close_and_read_reply};
 use super::{Fixture, service_with_backend_count, wait_until};
 
 /// The number of clients that connect at the same time.
@@ -57,8 +57,7 @@ fn persistent_clients_stay_on_their_backend() {
         bed.host(node).add_route(RouteSpec { destination: (CLIENT_NETWORK.into(), 16), via }).unwrap();
     }
     for name in bed.backends.keys() {
-        let body = name.clone();
-        http_service::start_http_backend(bed.host(name), WEB_BACKEND_PORT, move |_| Some(body.clone()));
+        bed.serve(name, WEB_BACKEND_PORT, Behaviour::always(Reply::ok(name)));
     }
     fixture.run_cases(&[
         ("prefix", clients_of_one_prefix_share_a_backend),
@@ -81,20 +80,17 @@ fn client_address(i: u32) -> IpAddr {
 /// namespace.
 fn backend_for_client(client: u32, port: u16) -> String {
     let mut client = connect_client_to_vip(client, port);
-    if port == HTTP_SERVICE_PORT { request_backend_name(&mut client) } else { client.read_line().unwrap() }
+    if port == HTTP_SERVICE_PORT { request_backend_name(&mut client) } else { client.next_line().unwrap() }
 }
 
-fn connect_client_to_vip(client: u32, port: u16) -> Client {
-    Client::connect_in_current_netns(Some(client_address(client)), (vip(0), port).into()).unwrap()
+fn connect_client_to_vip(client: u32, port: u16) -> Connection {
+    let client = Client::new((vip(0), port).into()).source(client_address(client));
+    client.timeout(CLUSTER_STATE_WAIT_TIMEOUT).connect().unwrap()
 }
 
 /// Sends an HTTP request on a keep-alive connection, and returns the backend that responded.
-fn request_backend_name(client: &mut Client) -> String {
-    client.0.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
-    while client.read_line().unwrap() != "\r" {}
-    let mut name = [0; "be1".len()];
-    client.0.read_exact(&mut name).unwrap();
-    String::from_utf8_lossy(&name).into_owned()
+fn request_backend_name(client: &mut Connection) -> String {
+    Request::get("/").send_on(client).unwrap().text()
 }
 
 /// One entry per client: the client's number, the service port that it connected to, and the name
@@ -134,15 +130,15 @@ fn clients_of_one_prefix_share_a_backend(fixture: &mut Fixture) {
 
 fn persistence_timeout_starts_after_the_last_connection(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
-    let mut open = Client::connect(bed, SHORT_PERSISTENCE_PORT);
-    let first = open.read_line().unwrap();
+    let mut open = connect(bed, SHORT_PERSISTENCE_PORT);
+    let first = open.next_line().unwrap();
     assert!(open.receives_nothing_for(SHORT_PERSISTENCE_TIMEOUT * 2));
     assert_eq!(
         fetch_greeting(bed, SHORT_PERSISTENCE_PORT).unwrap(),
         first,
         "an open connection keeps the entry"
     );
-    assert!(open.half_close_and_read_reply());
+    assert!(half_close_and_read_reply(open));
     wait_until("the entry to expire", || {
         // Sleep between attempts, because each new connection restarts the timeout of the client's
         // stick table entry.
@@ -178,7 +174,7 @@ fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
     // These keep-alive connections send their second request to the old HAProxy process after it
     // has been signalled to stop.
     let web_clients = &assignment[client_count() as usize..];
-    let mut idle: Vec<Client> = host.run_in_namespace(|| {
+    let mut idle: Vec<Connection> = host.run_in_namespace(|| {
         web_clients.iter().map(|(client, ..)| connect_client_to_vip(*client, HTTP_SERVICE_PORT)).collect()
     });
     idle.iter_mut().for_each(|client| drop(request_backend_name(client)));

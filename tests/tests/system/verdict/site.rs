@@ -2,20 +2,20 @@
 //! clients that record what they get.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{self, BufRead, BufReader};
+use std::net::UdpSocket;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::http_service::{issue_pem_bundle, tls_client};
+use komainu_lab::topology::StandardTopology;
+use komainu_tests::http_service::issue_pem_bundle;
+use komainu_tests::kit::{Behaviour, Client, Message, Request, tls};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::vip_probe::VipProbe;
 use komainu_tests::{TestBed, TestCpuDemand, vip};
-use rustls::StreamOwned;
 use serde_json::Value;
 
 const HOST: &str = "shop.example";
@@ -26,7 +26,7 @@ const BACKGROUND_ERROR_INTERVAL: Duration = Duration::from_secs(4);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 /// This is too short for a second SYN, which could succeed after a rollback.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
-/// The port of [`start_database`].
+/// The port of [`database`].
 pub const DATABASE_PORT: u16 = 6379;
 
 /// How clients reach the site.
@@ -156,8 +156,7 @@ impl Site {
             ..StandardTopology::default()
         };
         let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
-        bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.start_nodes();
         Site::on(bed)
     }
 
@@ -170,8 +169,8 @@ impl Site {
             .cli_expect_success("lb1", &["certificate", "add", "shop", file.to_str().unwrap()])
             .unwrap();
         ["lb1", "lb2"].iter().for_each(|node| start_name_server(bed.host(node)));
-        start_database(bed.host("be1"), "master");
-        start_database(bed.host("be2"), "slave");
+        bed.serve("be1", DATABASE_PORT, database("master"));
+        bed.serve("be2", DATABASE_PORT, database("slave"));
         Site { bed, authority, log: Arc::default() }
     }
 
@@ -293,29 +292,18 @@ impl Site {
 
 /// Sends one request or query to the VIP, and returns whether it was served.
 fn request(kind: Kind, (host, path): (&str, &str), authority: &CertificateAuthority) -> io::Result<bool> {
-    if matches!(kind, Kind::Udp | Kind::FloatingIp) {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-        socket.connect((vip(0), 53))?;
-        socket.send(&[0; 17])?;
-        return Ok(socket.recv(&mut [0; 512])? > 0);
-    }
-    let port = if kind == Kind::Https { 443 } else { 80 };
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(vip(0), port), CONNECT_TIMEOUT)?;
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let mut status = [0; 12];
-    if kind == Kind::Https {
-        let mut stream = StreamOwned::new(tls_client(authority, HOST), stream);
-        stream.write_all(request.as_bytes())?;
-        stream.read_exact(&mut status)?;
-        let _ = io::copy(&mut stream, &mut io::sink());
-    } else {
-        stream.write_all(request.as_bytes())?;
-        stream.read_exact(&mut status)?;
-        let _ = io::copy(&mut stream, &mut io::sink());
-    }
-    Ok(status == *b"HTTP/1.1 200")
+    let client =
+        |port| Client::new((vip(0), port).into()).timeout(REQUEST_TIMEOUT).connect_timeout(CONNECT_TIMEOUT);
+    let client = match kind {
+        Kind::Udp | Kind::FloatingIp => return Ok(!client(53).query(&[0; 17])?.is_empty()),
+        Kind::Https => client(443).tls(&tls::trusting(&authority.certificate_pem()), HOST),
+        _ => client(80),
+    };
+    let request = Request::get(path).host(host).header("Connection: close");
+    let mut connection = client.open_with(request.encode().as_bytes())?;
+    let status = Message::read_head(&mut connection)?.status();
+    let _ = connection.read_until_closed();
+    Ok(status == 200)
 }
 
 /// Starts a program on a balancer that responds to every DNS query to 127.0.0.1 and to the VIP.
@@ -334,28 +322,21 @@ fn start_name_server(host: &Host) {
     }
 }
 
-/// Starts a program that responds to the `redis` check, with the password `right` and `role`.
-fn start_database(host: &Host, role: &'static str) {
-    let at = (host.ipv4_address(SERVICE_SEGMENT), DATABASE_PORT);
-    let listener = host.run_in_namespace(|| TcpListener::bind(at)).unwrap();
-    let serve = move |stream: TcpStream| -> io::Result<()> {
-        for line in BufReader::new(&stream).lines() {
-            let reply = match line?.as_str() {
-                "right" | "QUIT" => "+OK\r\n".to_owned(),
-                "wrong" => "-WRONGPASS invalid password\r\n".to_owned(),
-                "PING" => "+PONG\r\n".to_owned(),
-                "replication" => format!("${}\r\nrole:{role}\r\n", "role:".len() + role.len()),
-                _ => continue,
-            };
-            (&stream).write_all(reply.as_bytes())?;
+/// Returns a program that responds to the `redis` check, with the password `right` and `role`.
+fn database(role: &'static str) -> Behaviour {
+    Behaviour::tcp(move |connection| {
+        loop {
+            match connection.next_line()?.as_str() {
+                "right" | "QUIT" => connection.send("+OK\r\n")?,
+                "wrong" => connection.send("-WRONGPASS invalid password\r\n")?,
+                "PING" => connection.send("+PONG\r\n")?,
+                "replication" => {
+                    connection.send(&format!("${}\r\nrole:{role}\r\n", "role:".len() + role.len()))?
+                }
+                _ => {}
+            }
         }
-        Ok(())
-    };
-    std::thread::spawn(move || {
-        for stream in listener.incoming().map_while(Result::ok) {
-            std::thread::spawn(move || serve(stream));
-        }
-    });
+    })
 }
 
 /// Returns the TOML of a service `db` with a primary and a replica.

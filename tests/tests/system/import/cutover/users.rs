@@ -1,7 +1,7 @@
 //! Thirty users with sticky sessions, who together open ten HTTPS connections a second over IPv4 and IPv6.
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,8 +9,9 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use komainu_tests::https::tls_config_with_ca;
+use komainu_tests::kit::{Client, Message, Request};
 use komainu_tests::{TestBed, vip};
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use rustls::ClientConfig;
 
 use super::ONE_ROUND;
 
@@ -95,38 +96,28 @@ struct User {
 }
 
 impl User {
-    /// Returns the head of the response.
-    fn request(&self, tls: &Arc<ClientConfig>) -> io::Result<String> {
-        let socket = TcpStream::connect_timeout(&self.address, TIMEOUT)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        socket.set_nodelay(true)?;
-        let connection = ClientConnection::new(Arc::clone(tls), HOST_NAME.try_into().unwrap()).unwrap();
-        let mut stream = StreamOwned::new(connection, socket);
-        let cookie = self.cookie.as_ref().map_or_else(String::new, |cookie| format!("Cookie: {cookie}\r\n"));
-        stream.write_all(format!("GET / HTTP/1.1\r\nHost: {HOST_NAME}\r\n{cookie}\r\n").as_bytes())?;
-        let (mut head, mut byte) = (String::new(), [0]);
-        while !head.ends_with("\r\n\r\n") {
-            stream.read_exact(&mut byte)?;
-            head.push(char::from(byte[0]));
+    /// Returns the response if its status is 200.
+    fn request(&self, tls: &Arc<ClientConfig>) -> io::Result<Message> {
+        let mut connection = Client::new(self.address).timeout(TIMEOUT).tls(tls, HOST_NAME).connect()?;
+        let mut request = Request::get("/").host(HOST_NAME);
+        if let Some(cookie) = &self.cookie {
+            request = request.header(&format!("Cookie: {cookie}"));
         }
-        if head.starts_with("HTTP/1.1 200") { Ok(head) } else { Err(io::Error::other(head)) }
+        let response = request.send_on(&mut connection)?;
+        if response.status() == 200 { Ok(response) } else { Err(io::Error::other(response.head)) }
     }
 
-    fn record(&mut self, result: io::Result<String>, tally: &mut Tally) {
-        let head = match result {
-            Ok(head) => head,
+    fn record(&mut self, result: io::Result<Message>, tally: &mut Tally) {
+        let response = match result {
+            Ok(response) => response,
             Err(error) => return tally.failures.push(format!("{}: {error}", self.address)),
         };
-        let header = |name: &str| {
-            let mut fields = head.lines().filter_map(|line| line.split_once(": "));
-            fields.find(|(field, _)| field.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned())
-        };
-        if let Some(cookie) = header("set-cookie") {
-            self.cookie = cookie.split(';').next().map(str::to_owned);
+        if let Some(cookie) = response.cookie() {
+            self.cookie = Some(cookie.to_owned());
         }
-        let backend = header("x-backend");
+        let backend = response.header("x-backend").map(str::to_owned);
         tally.moved_users += usize::from(self.backend.is_some() && self.backend != backend);
         self.backend = backend;
-        tally.is_from_komainu.push(header(HEADER_OF_OLD_BALANCER).is_none());
+        tally.is_from_komainu.push(response.header(HEADER_OF_OLD_BALANCER).is_none());
     }
 }

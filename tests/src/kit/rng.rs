@@ -1,15 +1,23 @@
 //! A seeded random number generator (SplitMix64: Steele, Lea, Flood, OOPSLA 2014).
 
+/// The generator. One seed always gives the same values.
 pub struct Rng(u64);
 
 impl Rng {
+    /// Starts from a scrambled `seed`.
     pub fn new(seed: u64) -> Rng {
         let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        rng.next();
+        rng.next_u64();
         rng
     }
 
-    pub fn next(&mut self) -> u64 {
+    /// Starts from `state` as it is.
+    pub fn with_state(state: u64) -> Rng {
+        Rng(state)
+    }
+
+    /// Returns 64 random bits.
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -19,11 +27,11 @@ impl Rng {
 
     /// Returns a random number in `0..n`.
     pub fn random_below(&mut self, n: u64) -> u64 {
-        self.next() % n.max(1)
+        self.next_u64() % n.max(1)
     }
 
     pub fn byte(&mut self) -> u8 {
-        self.next() as u8
+        self.next_u64() as u8
     }
 
     pub fn one_in_n_chance(&mut self, n: u64) -> bool {
