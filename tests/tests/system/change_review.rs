@@ -84,17 +84,18 @@ fn refused_changes_and_their_dry_runs_send_nothing() {
     assert_eq!((site.take_dns_queries(), site.take_connections()), (0, 0));
     // The same dry runs of an admin do send something.
     site.apply("admin", &named, true).expect(400, "cannot be resolved");
-    site.apply("admin", &taken, true).expect(400, "in use by another host");
+    site.apply("admin", &taken, true).expect(200, "in use by another host");
+    site.apply("admin", &taken, false).expect(400, "in use by another host");
     site.apply("admin", &config(&refused[0]), true).expect(200, "health_check_fails");
     assert!(site.take_dns_queries() > 0 && site.take_connections() > 0);
 
-    // Two other calls have a dry run.
+    // Three other calls have a dry run. That of a drain names no address to which a node could send.
     let schemas = site.schemas();
     let with_dry_run =
         schemas.as_object().unwrap().iter().filter(|(_, s)| s["properties"]["dry_run"].is_object());
     assert_eq!(
         with_dry_run.map(|(name, _)| name).collect::<Vec<_>>(),
-        ["ApplyRequest", "ManagedServicesSetRequest", "RestoreRequest"]
+        ["ApplyRequest", "BackendDrainRequest", "ManagedServicesSetRequest", "RestoreRequest"]
     );
     let rarely = SENDING_CHECK.replace(" }", ", interval_ms = 3600000, timeout_ms = 100 }");
     site.apply("admin", &config(&service_with_backend(&lb2, &rarely)), false).expect(200, "");
