@@ -21,25 +21,19 @@
 //! - the current owner;
 //! - the balancer with the fewest groups.
 //!
-//! # Eligibility
+//! # Comparison of the nodes
 //!
-//! A node with a link down or a failed data path gets no group. A node that cannot reach its
-//! gateway may still serve clients, because the gateway may just be restarting. So an unreachable
-//! gateway excludes a node only while another node reaches its gateway, and an owner loses its
-//! groups only after that difference has lasted for [`GATEWAY_LOSS_FAILOVER_DELAY`]. Similarly, if every
-//! node has lost a link to backends, all nodes that still have the service network link remain
-//! eligible.
-//!
-//! # Readiness
-//!
-//! The eligible nodes are then compared for each group ([`komainu_state::readiness`]). A node that another
-//! one is clearly better than is not selected, and loses the group if it is the owner. With
-//! `track_required`, a node that fails a tracked check is excluded even if no other node remains.
+//! A node that clients cannot reach gets no group. The other nodes are compared for each group, first
+//! by the [faults of the whole node](NodeFaults) and then by their [readiness](komainu_state::readiness).
+//! A fault that all nodes share therefore excludes none. A node that another one is clearly better than
+//! is not selected, and loses the group after a delay if it is the owner. With `track_required`, a node
+//! that fails a tracked check is excluded even if no other node remains.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, NodeId, Role};
+use komainu_state::api::NodeFaults;
 use komainu_state::rules::SafetyRule;
 use komainu_state::time::Instant;
 use komainu_state::{Change, GroupState, State};
@@ -66,10 +60,6 @@ use self::selection::ReadinessBasedOwnerSelector;
 /// The delay before leadership moves to the node that owns all groups. During the delay, ownership
 /// must not change and the owner's heartbeats must not be interrupted.
 pub const LEADER_TRANSFER_DELAY: Duration = Duration::from_secs(2);
-/// A group fails over if its owner cannot reach the gateway for this long. Another node must reach
-/// the gateway during that time. Nodes probe at different times, so one may notice a router restart
-/// up to 0.5 s before another.
-pub const GATEWAY_LOSS_FAILOVER_DELAY: Duration = Duration::from_secs(1);
 /// A node whose forwarding tables lag behind the replicated state by more than this is not ready
 /// for a new group.
 const MAX_FORWARDING_TABLE_LAG: Duration = Duration::from_secs(2);
@@ -113,10 +103,8 @@ pub struct OwnershipDirector {
     /// For each node that is eligible to own a group, the time since which it has been eligible
     /// without interruption.
     eligible_since: BTreeMap<NodeId, Instant>,
-    /// For each operational balancer, whether it reaches its gateway and when that last changed.
-    gateway_reachability: BTreeMap<NodeId, (bool, Instant)>,
-    /// Whether every operational balancer has lost a link to backends.
-    all_nodes_lost_backend_link: bool,
+    /// The faults of the best operational balancer.
+    fewest_faults: Option<NodeFaults>,
     /// How often each group's preferred node has lost ownership of the group. This is kept across
     /// terms.
     flap_damping: FlapDamping,
@@ -195,8 +183,8 @@ impl OwnershipDirector {
         self.first_decision_at.get_or_insert(now);
         self.observe_cluster_state(state, now);
         self.observe_ownership(state, now);
-        let (operational, drained) = self.operational_nodes(state, lease_core, now);
-        self.track_eligibility(&operational, now);
+        let operational = self.operational_nodes(state, lease_core, now);
+        self.track_eligibility(&operational, state, now);
         let mut load = groups_per_node(state);
         let mut out = Vec::new();
         self.owner_absences.update(state, lease_core, now);
@@ -209,7 +197,7 @@ impl OwnershipDirector {
             if may_wait && self.owner_absences.is_owner_awaited(group, state, now) {
                 continue;
             }
-            let candidates = self.candidates(group, &operational, now);
+            let (candidates, drained) = self.candidates(group, &operational, state, now);
             let mut candidates = self
                 .readiness_based_owner_selector
                 .best_candidates(group, candidates, &drained, state, lease_core, now);
@@ -287,7 +275,7 @@ impl OwnershipDirector {
         if is_departing {
             // Hand over this node's groups first. If there is no other balancer, the groups lose
             // their owner anyway.
-            if owned_here && !self.operational_nodes(state, lease_core, now).0.is_empty() {
+            if owned_here && !self.operational_nodes(state, lease_core, now).is_empty() {
                 return None;
             }
             // Wait until the groups' new owners have their leases, because the leader assigns no

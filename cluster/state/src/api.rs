@@ -87,7 +87,24 @@ pub struct SelfHealth {
     pub readiness: Option<Arc<Readiness>>,
 }
 
+/// The faults that count for all groups of a node. A greater value is worse.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeFaults {
+    /// Whether a link other than that of the service network is down.
+    pub lacks_link: bool,
+    /// Whether the gateway of the service network does not respond.
+    pub lacks_gateway: bool,
+}
+
 impl SelfHealth {
+    /// Returns the faults by which the leader compares the nodes, or `None` if clients cannot reach this
+    /// node. Such a fault excludes a node only while another node is better.
+    pub fn node_faults(&self) -> Option<NodeFaults> {
+        let faults =
+            NodeFaults { lacks_link: !self.links_up, lacks_gateway: self.gateway_reachable == Some(false) };
+        self.is_reachable_by_clients().then_some(faults)
+    }
+
     /// Returns whether the node is eligible to own a VIP group.
     pub fn is_eligible(&self) -> bool {
         self.can_serve() && self.gateway_reachable != Some(false)

@@ -108,6 +108,7 @@ mod tests {
         nodes
             .iter()
             .map(|&n| OwnerCandidate {
+                faults: Default::default(),
                 node: NodeId(n),
                 is_stable_enough_to_preempt: true,
                 has_recent_forwarding_tables: true,

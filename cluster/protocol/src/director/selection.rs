@@ -1,4 +1,5 @@
-//! Narrows the candidates for a group by comparing their [readiness](komainu_state::readiness).
+//! Narrows the candidates for a group. This is the only place in which the leader compares their faults and
+//! their [readiness](komainu_state::readiness).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,6 +17,10 @@ use crate::lease::{GroupOwnership, LeaseStateMachine};
 /// holds back such failures for at most this time. With the default check settings, the group moves
 /// within this time: the wait begins with the first timeout, and two more take about 4.5 s.
 const MAX_BACKEND_DOWN_DELAY: Duration = Duration::from_secs(7);
+
+/// A group moves if only another node has reached its gateway for this long. Nodes probe at different times,
+/// so one may notice a router restart about 0.5 s before another.
+const GATEWAY_LOSS_FAILOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// The leader's record of the owners that are less ready than another balancer.
 #[derive(Debug, Default)]
@@ -37,6 +42,15 @@ struct LessReadyOwner {
     failing_signals: ReadinessSignals,
     /// Whether the difference in readiness has lasted long enough to move the group.
     must_be_replaced: bool,
+}
+
+/// The respect in which one candidate is clearly worse than another.
+#[derive(Clone, Copy, Debug)]
+struct Disadvantage {
+    /// The time for which an owner may be worse before it loses the group.
+    failover_delay: Duration,
+    /// This is empty for a fault of the whole node.
+    failing_signals: ReadinessSignals,
 }
 
 /// A candidate with its readiness for one group.
@@ -62,11 +76,36 @@ impl CandidateWithReadiness {
         CandidateWithReadiness { candidate, readiness, reports_readiness: reported.is_some() }
     }
 
-    /// Returns whether this node should replace `other` as the owner. This node must have recent
-    /// forwarding tables, and it must be certain to serve more services than `other`.
+    /// Returns whether this node should replace `other` as the owner.
     fn is_clearly_more_ready_than(&self, other: &CandidateWithReadiness) -> bool {
-        self.candidate.has_recent_forwarding_tables
-            && self.readiness.zip(other.readiness).is_some_and(|(a, b)| a.is_clearly_better_than(&b))
+        other.disadvantage_against(self).is_some()
+    }
+
+    /// Returns the disadvantage that moves a group soonest, if `other` has fewer faults of the whole node.
+    /// With equal faults, `other` needs recent forwarding tables, and must be certain to serve more services.
+    fn disadvantage_against(&self, other: &CandidateWithReadiness) -> Option<Disadvantage> {
+        let faults = self.candidate.faults;
+        let other_faults = other.candidate.faults;
+        if faults < other_faults {
+            return None;
+        }
+        let of_node = (faults > other_faults).then(|| Disadvantage {
+            failover_delay: match faults.lacks_link == other_faults.lacks_link {
+                true => GATEWAY_LOSS_FAILOVER_DELAY,
+                false => Duration::ZERO,
+            },
+            failing_signals: ReadinessSignals::default(),
+        });
+        let both =
+            self.readiness.zip(other.readiness).filter(|_| other.candidate.has_recent_forwarding_tables);
+        let of_group =
+            both.filter(|(own, better)| better.is_clearly_better_than(own)).map(|(own, better)| {
+                Disadvantage {
+                    failover_delay: own.failover_delay(&better),
+                    failing_signals: own.readiness_checks_worse_than(&better),
+                }
+            });
+        of_node.into_iter().chain(of_group).min_by_key(|disadvantage| disadvantage.failover_delay)
     }
 
     fn failed_last_ownership_attempt(&self) -> bool {
@@ -133,7 +172,7 @@ fn meets_track_requirement(
 
 impl ReadinessBasedOwnerSelector {
     /// Returns the candidates, except those that are clearly less ready than another. The owner is
-    /// removed only after its [failover delay](GroupReadiness::failover_delay). A `drained` node is
+    /// removed only after its failover delay. A `drained` node is
     /// added if it is clearly more ready than all `candidates`.
     pub(super) fn best_candidates(
         &mut self,
@@ -172,11 +211,13 @@ impl ReadinessBasedOwnerSelector {
         self.track_health_checks(group, owner, &rated, now);
         let is_displaced = self.track_owner_readiness(group, owner, &rated, lease_core, now);
         self.record_failed_track_requirement(group, state, lease_core, now);
+        let excludes = |other: &CandidateWithReadiness, c: &CandidateWithReadiness| match is_owner(other) {
+            true if is_displaced => other.candidate.faults < c.candidate.faults,
+            _ => other.is_clearly_more_ready_than(c),
+        };
         let remains = |c: &&CandidateWithReadiness| match is_owner(c) {
             true => !is_displaced,
-            false => !rated
-                .iter()
-                .any(|other| other.is_clearly_more_ready_than(c) && !(is_displaced && is_owner(other))),
+            false => !rated.iter().any(|other| excludes(other, c)),
         };
         let remaining: Vec<CandidateWithReadiness> = rated.iter().filter(remains).copied().collect();
         let narrowed = remaining
@@ -210,8 +251,8 @@ impl ReadinessBasedOwnerSelector {
             self.less_ready_owners.remove(&group.id).filter(|known| known.ownership_epoch == group.epoch);
         let Some(owner) = owner else { return false };
         let ownership = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
-        let better = rated.iter().find(|c| c.is_clearly_more_ready_than(&owner)).and_then(|c| c.readiness);
-        let record = match (known, better.zip(owner.readiness)) {
+        let disadvantages = rated.iter().filter_map(|other| owner.disadvantage_against(other));
+        let record = match (known, disadvantages.min_by_key(|disadvantage| disadvantage.failover_delay)) {
             // An owner that has released the group stops measuring some readiness conditions, so it
             // may appear ready again. The handover continues regardless.
             (Some(known), _)
@@ -220,13 +261,13 @@ impl ReadinessBasedOwnerSelector {
             {
                 known
             }
-            (_, Some((better, own))) => {
+            (_, Some(disadvantage)) => {
                 let since = known.map_or(now, |known| known.less_ready_since);
-                let is_displaced = now.duration_since(since) >= own.failover_delay(&better);
+                let is_displaced = now.duration_since(since) >= disadvantage.failover_delay;
                 LessReadyOwner {
                     ownership_epoch: group.epoch,
                     less_ready_since: since,
-                    failing_signals: own.readiness_checks_worse_than(&better),
+                    failing_signals: disadvantage.failing_signals,
                     must_be_replaced: is_displaced,
                 }
             }
@@ -277,7 +318,8 @@ impl ReadinessBasedOwnerSelector {
     /// Returns the readiness conditions that the group's owner fails, if they are the reason for
     /// its replacement.
     pub(super) fn replacement_reason(&self, group: &GroupState) -> Option<ReadinessSignals> {
-        self.less_ready_owners.get(&group.id).filter(|o| o.must_be_replaced).map(|o| o.failing_signals)
+        let replaced = self.less_ready_owners.get(&group.id).filter(|owner| owner.must_be_replaced)?;
+        Some(replaced.failing_signals).filter(|signals| !signals.is_empty())
     }
 
     /// Returns the (group, owner) pairs in which the owner has lost its path to the backends. These

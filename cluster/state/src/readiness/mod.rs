@@ -15,9 +15,8 @@
 //!
 //! Each of a group's tracked checks counts like one service.
 //!
-//! The signals of a whole node (membership, data path, links and gateway) are compared first and
-//! without these counts, because every release understands them (`komainu_protocol::director`). A link
-//! or gateway that only some groups use is counted for those groups instead.
+//! The [faults of a whole node](crate::api::NodeFaults) weigh more than these counts, and every release
+//! understands them. A link or gateway that only some groups use is counted for those groups instead.
 //!
 //! Readiness only influences which node the leader selects. It plays no part in the safety argument
 //! of `komainu_protocol::lease`. To add a signal, add it to [`ReadinessSignal`] and pass its [`ReadinessMeasurement`] to the
@@ -103,6 +102,11 @@ impl GroupReadiness {
     /// node preempt `other`, or resume announcing routes alongside `other`.
     pub fn is_as_ready_as(&self, other: &GroupReadiness) -> bool {
         self.unready_services <= other.unready_services
+    }
+
+    /// Returns whether this node lacks, or may lack, one of the group's networks.
+    pub fn may_lack_network(&self) -> bool {
+        ReadinessSignal::OF_NETWORKS.into_iter().any(|signal| self.unready_signals.contains(signal))
     }
 
     /// Returns the readiness conditions that make this node clearly less ready than `better`.

@@ -55,6 +55,10 @@ impl ReadinessSignal {
         ReadinessSignal::Neighbours,
     ];
 
+    /// The signals that fail when a balancer loses a network.
+    pub const OF_NETWORKS: [ReadinessSignal; 3] =
+        [ReadinessSignal::Links, ReadinessSignal::Neighbours, ReadinessSignal::Gateway];
+
     /// Returns the name used in JSON and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
