@@ -197,9 +197,9 @@ soak: ## run a cluster under traffic and CPU load for MINUTES (10) and check for
 	$(AS_ROOT) target/release/soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PROFILE),--profile $(PROFILE)) \
 	    $(if $(LANE),--lane $(LANE)) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
 
-sim: setup ## run SEEDS (10000) cluster simulations from SEED (1), further runs of pairs, diverging histories and second faults, and every ordered pair of faults; MUTATE=1 also checks that breaking each safety rule is detected
+sim: setup ## run SEEDS (10000) cluster simulations from SEED (1), further runs of pairs, diverging histories, second faults and cut networks, and every ordered pair of faults; MUTATE=1 also checks that breaking each safety rule is detected
 	cargo run --release --package komainu-cluster-sim -- \
-	  --seeds $(SEEDS) --first $(or $(SEED),1) --cells --shutdowns --reboots $(if $(MUTATE),--mutate) $(ARGS)
+	  --seeds $(SEEDS) --first $(or $(SEED),1) --cells --shutdowns --reboots --networks $(if $(MUTATE),--mutate) $(ARGS)
 
 model: ## check the model of standalone mode with Spin, with and without each rule
 	@deploy/setup.sh model

@@ -25,6 +25,7 @@ use komainu_state::rules::SafetyRule;
 use super::conditions::NetworkAndDiskConditions;
 use super::faults::{self, Violation, ViolationKind};
 use super::history::FIRST_HISTORY_SEED;
+use super::networks;
 use super::plan::{FIRST_TWO_NODE_SEED, FaultPlan};
 use super::rare_faults::{self, Scenario};
 use super::second_faults::{self, FIRST_SECOND_FAULT_SEED};
@@ -40,6 +41,7 @@ const USAGE: &str =
   --cells      also run every ordered pair of faults, and write the outcomes to cells.tsv
   --shutdowns  also run fixed sequences in which several nodes stop, crash and boot
   --reboots    also crash a node at every step of a reboot
+  --networks   also cut the networks of the groups, in a twentieth as many runs as --seeds
   --cell       run only the pair of faults with this number, and print its transcript if it fails
   --threads    number of parallel runs (default: one per CPU)
   --out        directory for transcripts of failures (default: target/sim)
@@ -56,6 +58,8 @@ const MAX_SHRINK_RUNS: usize = 300;
 const CLUSTER_RUNS_PER_PAIR_RUN: u64 = 4;
 /// The default ratio of ordinary simulation runs to runs that check the service while faults last.
 const CLUSTER_RUNS_PER_STORY: u64 = 10;
+/// The ratio of ordinary simulation runs to runs that cut the networks of the groups.
+const CLUSTER_RUNS_PER_NETWORK_RUN: u64 = 20;
 /// The maximum number of seeds in a mutation test. The test disables one safety rule, and one of
 /// these seeds must then violate an invariant.
 const MAX_SEEDS_PER_MUTATION: u64 = 20_000;
@@ -80,6 +84,7 @@ struct Options {
     cells: Option<(usize, usize)>,
     runs_shutdowns: bool,
     runs_reboots: bool,
+    runs_networks: bool,
     thread_count: usize,
     output_dir: PathBuf,
     mutation_testing_enabled: bool,
@@ -111,6 +116,11 @@ pub fn main(args: impl Iterator<Item = String>) -> u8 {
     if options.runs_reboots {
         failed_cells.extend(second_faults::crash_at_every_step(1, threads));
     }
+    if options.runs_networks {
+        let count = options.seed_count.div_ceil(CLUSTER_RUNS_PER_NETWORK_RUN);
+        let seeds = options.first_seed..options.first_seed + count;
+        failed_cells.extend(seeds.filter_map(|seed| networks::run_random_site(seed).err()));
+    }
     failed_cells.iter().for_each(|failure| println!("{failure}"));
     let (failed, worst) = run_seeds(&options);
     let worst = worst.or((!failed_cells.is_empty()).then_some(ViolationKind::Liveness));
@@ -141,6 +151,7 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
         cells: None,
         runs_shutdowns: false,
         runs_reboots: false,
+        runs_networks: false,
         thread_count: threads,
         output_dir: out,
         mutation_testing_enabled: false,
@@ -160,6 +171,7 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
             "--cells" => o.cells = Some((0, 1)),
             "--shutdowns" => o.runs_shutdowns = true,
             "--reboots" => o.runs_reboots = true,
+            "--networks" => o.runs_networks = true,
             "--cell" => (o.cells, o.seed_count) = (Some((number(value()?)? as usize, usize::MAX)), 0),
             "--first" => o.first_seed = number(value()?)?,
             "--threads" => o.thread_count = number(value()?)?.clamp(1, 1024) as usize,

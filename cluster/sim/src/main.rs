@@ -6,7 +6,8 @@
 //! restarted, lose unsynced writes, and have clocks that drift up to the allowed limit. The
 //! invariants are checked after every event ([`check`]), and once the faults stop, the cluster must
 //! recover within a deadline. The runs in [`history`] add faults that make histories diverge, and
-//! those in `second_faults` check the service while faults last.
+//! those in `second_faults` check the service while faults last. The runs in [`networks`] cut the networks of
+//! the groups, and run the real judge of the networks on each balancer.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), allow(dead_code, reason = "the scenarios in the tests use more of the world"))]
@@ -27,6 +28,7 @@ mod hooks;
 mod interleaved_lease;
 mod lifecycle;
 mod machine;
+mod networks;
 mod outputs;
 mod pair_plan;
 mod pairs;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use komainu_proto::domain::{GroupId, Role};
 use komainu_state::readiness::{
-    GroupReadinessTracker, Readiness, ReadinessMeasurement, ReadinessSignal, ServingRole,
+    GroupReadiness, GroupReadinessTracker, Readiness, ReadinessMeasurement, ReadinessSignal, ServingRole,
 };
 
 use super::time::{MS, SimTime};
@@ -103,30 +103,10 @@ impl BackendPaths {
             for (&node, path) in &mut self.0 {
                 let Some(process) = w.node_process(node) else { continue };
                 let state = process.raft_core.applied_state();
-                let assigned = state.group(TEST_GROUP_ID).and_then(|g| g.owner);
-                let is_owner = assigned.is_some_and(|owner| owner.0 == node);
-                let role = if is_owner { ServingRole::Serving } else { ServingRole::Standby };
                 let shared =
                     ReadinessMeasurement::with_failing_services(ReadinessSignal::Proxy, path.shared_failures);
                 let measured = [path.measure_readiness(w.now), shared];
-                let group = path.readiness_tracker.update_readiness(
-                    role,
-                    &measured,
-                    w.machines[&node].clock_at_sim_time(w.now),
-                );
-                let unready_on_owner = assigned.map_or(Some(u32::MAX), |owner| {
-                    let lease_core = process.lease_core.lock();
-                    Some(
-                        lease_core
-                            .gossip()
-                            .readiness_of(owner)?
-                            .for_group(TEST_GROUP_ID, state.revision)?
-                            .unready_services,
-                    )
-                });
-                let replacing =
-                    unready_on_owner.and_then(|unready| path.readiness_tracker.readiness_to_replace(unready));
-                let group = replacing.unwrap_or(group);
+                let group = track_readiness(w, node, TEST_GROUP_ID, &mut path.readiness_tracker, &measured);
                 let readiness = Readiness {
                     config_revision: state.revision,
                     unready_groups: BTreeMap::from([(TEST_GROUP_ID, group)]),
@@ -166,6 +146,27 @@ impl BackendPaths {
             (moves > MAX_OWNER_CHANGES).then(|| format!("one fault on {broken:?} caused {moves} moves"))
         })
     }
+}
+
+/// Returns the readiness that a running node reports for a group after these measurements.
+pub(super) fn track_readiness(
+    w: &World,
+    node: u64,
+    group: GroupId,
+    tracker: &mut GroupReadinessTracker,
+    measured: &[ReadinessMeasurement],
+) -> GroupReadiness {
+    let process = w.node_process(node).expect("the node runs");
+    let state = process.raft_core.applied_state();
+    let owner = state.group(group).and_then(|group| group.owner);
+    let is_owner = owner.is_some_and(|owner| owner.0 == node);
+    let role = if is_owner { ServingRole::Serving } else { ServingRole::Standby };
+    let readiness = tracker.update_readiness(role, measured, w.machines[&node].clock_at_sim_time(w.now));
+    let unready_on_owner = owner.map_or(Some(u32::MAX), |owner| {
+        let lease_core = process.lease_core.lock();
+        Some(lease_core.gossip().readiness_of(owner)?.for_group(group, state.revision)?.unready_services)
+    });
+    unready_on_owner.and_then(|unready| tracker.readiness_to_replace(unready)).unwrap_or(readiness)
 }
 
 #[cfg(test)]

@@ -1,0 +1,92 @@
+//! Fixed stories about networks, and a sample of the random ones.
+
+use komainu_proto::domain::GroupId;
+
+use super::*;
+
+const PAIR_AND_WITNESS: SiteShape = SiteShape {
+    roles: &[Role::Balancer, Role::Balancer, Role::Witness],
+    has_one_interface: false,
+    names_node_gateway: false,
+};
+
+fn settled_site(seed: u64) -> Site {
+    let mut site = Site::form(seed, PAIR_AND_WITNESS).unwrap();
+    site.run_for(4 * SECOND).unwrap();
+    site
+}
+
+fn owner_on(site: &Site, position: usize) -> u64 {
+    let (owner, _) = site.owners()[&GroupId(position as u32 + 1)];
+    owner
+}
+
+/// `make sim` runs 500 seeds.
+#[test]
+fn groups_move_only_when_they_must_on_random_sites() {
+    let failures: Vec<String> = (1..=4).filter_map(|seed| run_random_site(seed).err()).collect();
+    assert_eq!(failures, [""; 0]);
+}
+
+#[test]
+fn group_leaves_its_owner_in_the_documented_time_after_each_fault() {
+    let mut site = settled_site(1);
+    for position in 0..site.networks.len() {
+        for fault in [Fault::NoLink, Fault::BlockedPort, Fault::NoPathToGateway] {
+            if fault != Fault::NoPathToGateway || site.networks[position].gateway_role != GatewayRole::None {
+                let owner = owner_on(&site, position);
+                check_fault(&mut site, position, fault, &[owner]).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn gateways_with_a_rate_limit_move_no_group() {
+    for (seed, interval) in [(1, 500 * MS), (2, SECOND), (3, 2 * SECOND)] {
+        let mut site = settled_site(seed);
+        let before = site.owners();
+        site.networks[1].rate_limit = Some(RateLimit::new(interval));
+        site.networks[2].rate_limit = Some(RateLimit::new(interval));
+        site.run_for(60 * SECOND).unwrap();
+        assert_eq!(site.owners(), before, "one response in {} ms", interval / MS);
+    }
+}
+
+#[test]
+fn balancer_that_starts_without_a_network_does_not_keep_its_group() {
+    for (position, fault) in [
+        (0, Fault::BlockedPort),
+        (1, Fault::NoPathToGateway),
+        (2, Fault::NoPathToGateway),
+        (3, Fault::BlockedPort),
+    ] {
+        let mut site = Site::form(1, PAIR_AND_WITNESS).unwrap();
+        let owner = owner_on(&site, position);
+        check_fault(&mut site, position, fault, &[owner]).unwrap();
+    }
+}
+
+#[test]
+fn last_balancer_keeps_its_groups_whatever_it_loses() {
+    let mut site = settled_site(2);
+    site.world.power_off(2);
+    site.run_for(2 * SECOND).unwrap();
+    for position in 0..site.networks.len() {
+        assert_eq!(owner_on(&site, position), 1);
+        check_fault(&mut site, position, Fault::BlockedPort, &[1]).unwrap();
+        check_fault(&mut site, position, Fault::NoLink, &[1]).unwrap();
+    }
+}
+
+/// `docs/dmz.md` promises this rate, because switches limit the ARP rate of a trunk port.
+#[test]
+fn healthy_balancer_probes_each_host_at_most_once_a_second() {
+    let mut site = settled_site(3);
+    site.networks.iter_mut().for_each(|network| network.request_count = 0);
+    site.run_for(20 * SECOND).unwrap();
+    let per_balancer = |network: &wire::Network| network.request_count / 2;
+    for (network, expected) in site.networks.iter().zip([20, 20, 30, 20]) {
+        assert!(per_balancer(network).abs_diff(expected) <= 2, "{network:?}");
+    }
+}
