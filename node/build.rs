@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 /// The source files and directories of the binary, relative to this crate. The crates below this one are
 /// found automatically.
-const SOURCE_PATHS: [&str; 13] = [
+const SOURCE_PATHS: [&str; 14] = [
     "../Cargo.lock",
     "../Cargo.toml",
     "../cluster/driver/src",
+    "../cluster/networks/src",
     "../cluster/protocol/src",
     "../cluster/state/formats",
     "../cluster/state/src",

@@ -17,7 +17,7 @@ use komainu_admin::edit::describe_check;
 use komainu_health::probe::{CheckResult, NetworkProber, Outcome};
 use komainu_health::schedule::{CheckTarget, HealthChecker};
 use komainu_proto::domain::{Document, Service};
-use komainu_runtime::health_targets::check_target;
+use komainu_runtime::backends::health_targets::check_target;
 use komainu_state::api::HealthObservation;
 use komainu_state::{ServiceState, State as ClusterState};
 use tokio::runtime::Handle;

@@ -3,7 +3,7 @@
 use askama::Template;
 use komainu_proto::admin::{ServiceStatus, StatusResponse};
 use komainu_proto::domain::{Health, Mode, Service};
-use komainu_runtime::vip_probe::PENDING_REASON;
+use komainu_runtime::clients::vip_probe::PENDING_REASON;
 use komainu_view::health::host_matches;
 use komainu_view::render::format_count;
 use komainu_view::render::status::format_service_endpoints;

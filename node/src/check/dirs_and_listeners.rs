@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use komainu_cluster::store;
 use komainu_config::NodeConfig;
 use komainu_proto::domain::Role;
-use komainu_runtime::flow_sync::flow_sync_address;
+use komainu_runtime::forwarding::flow_sync::flow_sync_address;
 use nix::sys::statfs::statfs;
 
 use super::report::{Finding, FindingLevel, MachineCheckCaller};

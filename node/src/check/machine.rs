@@ -109,7 +109,7 @@ pub(super) fn check_open_files(findings: &mut Vec<Finding>) {
 /// Warns about bonds whose mode sends some clients to a MAC address that the data path ignores.
 pub(super) fn check_bonds(lane: &AfPacketConfig, findings: &mut Vec<Finding>) {
     for name in lane.interfaces() {
-        let warning = komainu_runtime::interface_settings::bond_warning(name);
+        let warning = komainu_runtime::host_network::interface_settings::bond_warning(name);
         findings.extend(
             warning.map(|warning| Finding::warn(format!("interface {name}"), warning.to_string(), "")),
         );

@@ -42,7 +42,7 @@ use komainu_proto::diagnostics::Warning;
 
 use komainu_config::node::{Fabric, LaneChoice, Pair};
 use komainu_config::{ConfigError, NodeConfig};
-use komainu_runtime::pair;
+use komainu_runtime::standalone::pair;
 pub use report::{Finding, FindingLevel, MachineCheckCaller, Report};
 pub use routing::ROUTING_DAEMON_CHECK_LABEL as ROUTING_DAEMON;
 

@@ -2,8 +2,8 @@
 
 use komainu_config::NodeConfig;
 use komainu_config::node::Routing;
-use komainu_runtime::routing::monitor::{self, RoutingDaemonClient, RoutingSessions};
-use komainu_runtime::uplinks::{UnlistedUplink, find_unlisted_uplinks};
+use komainu_runtime::announcement::routing::monitor::{self, RoutingDaemonClient, RoutingSessions};
+use komainu_runtime::host_network::uplinks::{UnlistedUplink, find_unlisted_uplinks};
 
 use super::Finding;
 

@@ -9,13 +9,16 @@ use komainu_admin::api::status::recorder;
 use komainu_cluster::ClusterHandle;
 use komainu_config::NodeConfig;
 use komainu_http::acme;
+use komainu_runtime::announcement::{address_changes, misdirected_traffic, owner_hook};
+use komainu_runtime::backends::fail_open;
 use komainu_runtime::balancer::Balancer;
-use komainu_runtime::installer::proxy_reachability;
-use komainu_runtime::passive_checks::{PassiveCheckRunner, Scheduling};
-use komainu_runtime::{
-    capacity, fail_open, misdirected_traffic, outcomes, owner_hook, pair, readiness, shared_persistence,
-    vip_probe,
-};
+use komainu_runtime::clients::passive_checks::{PassiveCheckRunner, Scheduling};
+use komainu_runtime::clients::{outcomes, vip_probe};
+use komainu_runtime::forwarding::capacity;
+use komainu_runtime::forwarding::installer::proxy_reachability;
+use komainu_runtime::readiness;
+use komainu_runtime::standalone::{aside, pair};
+use komainu_runtime::stickiness::shared_persistence;
 use tokio::task::JoinSet;
 
 use super::error::FatalDaemonError;
@@ -51,18 +54,18 @@ impl Tasks {
         let Balancer { config, data_path, owner_hook_progress, .. } = &**balancer;
         let (cluster, lane) = (|| context.cluster.clone(), || balancer.lane().clone());
         self.add_finite(balancer.clone().follow_state());
-        self.add_finite(komainu_runtime::address_changes::follow_addresses(cluster(), data_path.clone()));
+        self.add_finite(address_changes::follow_addresses(cluster(), data_path.clone()));
         self.add("the task that checks this node's health", balancer.clone().watch_own_health());
         let readiness = readiness::run_readiness_reporter(balancer.readiness_sources(), cluster());
         self.add("the task that measures this node's readiness", readiness);
-        let gateways = balancer.group_gateways.clone().run(lane(), balancer.group_networks.clone());
-        self.add("the task that checks the groups' gateways", gateways);
+        let gateway = config.service_network.as_ref().and_then(|service| service.gateway);
+        self.add("the task that probes the networks", balancer.connectivity.clone().run(cluster(), gateway));
         let prober = vip_probe::VipProber {
             cluster: cluster(),
             data_path: lane(),
             service_interface: balancer.service_interface().to_owned(),
             owner_hook_progress: owner_hook_progress.clone(),
-            networks: balancer.group_networks.clone(),
+            networks: balancer.connectivity.clone(),
             results: balancer.vip_probes.clone(),
         };
         self.add("the VIP probe task", vip_probe::run_vip_prober(Arc::new(prober)));
@@ -119,7 +122,6 @@ impl Tasks {
             self.add("the task that probes the other balancers' proxies", probes);
         }
         if !owner_hook_progress.is_routed() {
-            self.add_finite(balancer.group_networks.clone().run(lane(), cluster()));
             let found = balancer.misdirected_traffic.clone();
             let monitor = misdirected_traffic::monitor_misdirected_packets(lane(), cluster(), found);
             self.add("the task that resends gratuitous ARP and neighbour advertisements", monitor);
@@ -145,7 +147,7 @@ impl Tasks {
             contact,
             checker,
         ));
-        self.add_finite(komainu_runtime::aside::maintain_files(config.data_dir.clone(), cluster()));
+        self.add_finite(aside::maintain_files(config.data_dir.clone(), cluster()));
     }
 
     /// Adds a task that must run for as long as the daemon. The error for its end shows `name`.

@@ -18,7 +18,7 @@ use komainu_proto::admin::*;
 use komainu_proto::domain::{GroupId, NodeId, Role};
 use komainu_protocol::consensus::Peer;
 use komainu_runtime::balancer::Balancer;
-use komainu_runtime::installer::DataPathAdapter;
+use komainu_runtime::forwarding::installer::DataPathAdapter;
 use komainu_state::api::{DataPath, LeaseUpdate, NodeIdentity, SelfHealth, SharedDataPath};
 use komainu_state::encryption::ClusterKey;
 use komainu_state::timing::Timing;

@@ -14,7 +14,7 @@ use komainu_http::proxy::{config, servers};
 use komainu_packet::plan;
 use komainu_proto::domain::{CheckType, Document, Health, Mode, Protocol, Service};
 use komainu_proto::keys::{KEYS, Key, ValueKind};
-use komainu_runtime::planner;
+use komainu_runtime::forwarding::planner;
 use komainu_state::{Certificate, Change, Command, State};
 
 use super::{Case, Setting};

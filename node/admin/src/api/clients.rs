@@ -7,7 +7,7 @@ use komainu_proto::cluster::{ClientPersistenceQuery, node_answer::Answer, node_q
 use komainu_proto::domain::{Mode, Scheduler, Service};
 use komainu_proto::error_details::truncate_text;
 use komainu_runtime::balancer::Balancer;
-use komainu_runtime::client_persistence;
+use komainu_runtime::stickiness::client_persistence;
 use komainu_state::State;
 use tonic::Status;
 

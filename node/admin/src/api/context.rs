@@ -10,7 +10,7 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::RECOMMENDED_FAILOVER_DELAY_MS;
 use komainu_proto::former_defaults::FORMAT_OF_CURRENT_DEFAULTS;
 use komainu_runtime::balancer::Balancer;
-use komainu_runtime::node_addresses::NodeAddressCache;
+use komainu_runtime::peers::node_addresses::NodeAddressCache;
 use komainu_state::State;
 use komainu_state::encryption::ClusterKey;
 use tonic::Status;
@@ -90,7 +90,7 @@ impl Context {
             [view.warnings.clone(), of_daemon, of_balancer.unwrap_or_default(), Vec::from_iter(of_verdict)]
                 .concat();
         super::service_maintenance::remove_explained_warnings(&mut all, &view.state);
-        komainu_runtime::neighbours::remove_explained_conflicts(&mut all, &view.state);
+        komainu_runtime::host_network::neighbours::remove_explained_conflicts(&mut all, &view.state);
         all
     }
 

@@ -1,6 +1,6 @@
 //! Metrics for the usage and the limits of a balancer's resources.
 
-use komainu_runtime::capacity::Usage;
+use komainu_runtime::forwarding::capacity::Usage;
 
 use super::family::{MetricDefinition, MetricFamily, add_family};
 use super::snapshot::MetricsSnapshot;

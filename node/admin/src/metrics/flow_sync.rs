@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use komainu_cluster::MemberView;
 use komainu_protocol::flowsync::PeerStatus;
-use komainu_runtime::flow_sync::FlowSync;
+use komainu_runtime::forwarding::flow_sync::FlowSync;
 
 use super::family::{MetricDefinition, MetricFamily, add_family, bool_to_metric_value};
 

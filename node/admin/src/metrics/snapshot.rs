@@ -9,11 +9,11 @@ use komainu_http::proxy::response_times::{ByBackend, ResponseTimeTotals};
 use komainu_http::proxy::statistics::BackendStatisticsEntry;
 use komainu_packet::lane::{Counters, LinkInfo};
 use komainu_proto::domain::BackendId;
-use komainu_runtime::capacity::Usage;
-use komainu_runtime::owner_hook::schedule::AddressMoveProgress;
-use komainu_runtime::passive_checks::ExcludedBackend;
+use komainu_runtime::announcement::owner_hook::schedule::AddressMoveProgress;
+use komainu_runtime::clients::passive_checks::ExcludedBackend;
+use komainu_runtime::clients::vip_probe::ServiceProbeResult;
+use komainu_runtime::forwarding::capacity::Usage;
 use komainu_runtime::readiness::TrackedCheckResult;
-use komainu_runtime::vip_probe::ServiceProbeResult;
 
 use super::flow_sync::FlowSyncSnapshot;
 

@@ -15,9 +15,9 @@ use komainu_proto::domain::{
 };
 use komainu_protocol::flowsync::PeerStatus;
 use komainu_protocol::redundancy::{FailureEffect, MemberRedundancy};
-use komainu_runtime::capacity::{Resource, Usage};
-use komainu_runtime::owner_hook::schedule::{OwnedGroup, OwnerHookSchedule};
-use komainu_runtime::vip_probe::ServiceProbeResult;
+use komainu_runtime::announcement::owner_hook::schedule::{OwnedGroup, OwnerHookSchedule};
+use komainu_runtime::clients::vip_probe::ServiceProbeResult;
+use komainu_runtime::forwarding::capacity::{Resource, Usage};
 use komainu_state::api::NodeIdentity;
 use komainu_state::time::Instant;
 use komainu_state::{Certificate, CertificateOrder, Change, Command, State};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use komainu_cluster::ClusterHandle;
 use komainu_http::proxy::ProxyStatistics;
 use komainu_runtime::balancer::Balancer;
-use komainu_runtime::outcomes::SharedOutcomes;
-use komainu_runtime::passive_checks::SharedExclusions;
+use komainu_runtime::clients::outcomes::SharedOutcomes;
+use komainu_runtime::clients::passive_checks::SharedExclusions;
+use komainu_runtime::clients::vip_probe::SharedVipProbeResults;
 use komainu_runtime::readiness::TrackedChecks;
-use komainu_runtime::vip_probe::SharedVipProbeResults;
 
 /// Each field is the balancer's field of the same name.
 pub struct ObservedSources {

@@ -5,7 +5,7 @@
 //! resulting configuration is only validated in memory, so no substitute reaches the network.
 
 use komainu_admin::api::{errors::invalid_config, password_masking};
-use komainu_runtime::backend_dns;
+use komainu_runtime::backends::backend_dns;
 use komainu_state::{ValidationContext, validate};
 
 use super::errors::FieldError;

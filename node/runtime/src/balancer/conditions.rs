@@ -11,10 +11,13 @@ use komainu_protocol::flowsync::PeerStatus;
 use komainu_system::host;
 
 use super::Balancer;
-use crate::local_clients::local_client_warning;
-use crate::owner_faults::owner_fault_warnings;
-use crate::reply_routes::{missing_route_warning, reply_route_warnings};
-use crate::{neighbours, networks, pair, planner, readiness, unlisted_networks};
+use crate::forwarding::planner;
+use crate::host_network::local_clients::local_client_warning;
+use crate::host_network::reply_routes::{missing_route_warning, reply_route_warnings};
+use crate::host_network::{neighbours, networks, unlisted_networks};
+use crate::readiness;
+use crate::readiness::owner_faults::owner_fault_warnings;
+use crate::standalone::pair;
 
 impl Balancer {
     /// Returns the warnings about what the end-to-end probes and real clients get.
@@ -85,16 +88,8 @@ impl Balancer {
         }
         warnings.extend(self.routing_monitor.warnings());
         warnings.extend(self.routing_monitor.outage_warnings(view));
-        let (gateway, lacks_routes) = (&self.gateway_reachability, self.outcomes.lacks_routes());
-        warnings.extend(owner_fault_warnings(
-            view,
-            lane,
-            gateway,
-            &self.group_gateways,
-            &self.group_networks,
-            lacks_routes,
-        ));
-        warnings.extend(self.group_networks.warnings(view));
+        warnings.extend(owner_fault_warnings(view, lane, &self.connectivity, self.outcomes.lacks_routes()));
+        warnings.extend(self.connectivity.judge().warnings(&view.node.name));
         warnings.extend(reply_route_warnings(state, &lane.reply_routes()));
         for group in &state.groups {
             warnings.extend(missing_route_warning(
@@ -138,7 +133,7 @@ impl Balancer {
         warnings.extend(unsynced_standby_warnings(view, self.flow_sync_peers()));
         let arbiter = pair::arbiter_address(&self.config, lane, state, &self.has_reached_peer);
         warnings.extend(pair::two_node_cluster_warnings(view, arbiter));
-        warnings.extend(crate::aside::saved_file_warnings(&self.config.data_dir));
+        warnings.extend(crate::standalone::aside::saved_file_warnings(&self.config.data_dir));
         warnings
     }
 }
@@ -172,4 +167,4 @@ fn local_delivery_warnings(view: &ClusterView, failure: Option<String>) -> Vec<W
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -26,28 +26,26 @@ use komainu_state::api::{HealthObservation, SelfHealth};
 use komainu_state::encryption::ClusterKey;
 use komainu_system::lock;
 
-use crate::backend_dns::BackendResolver;
-use crate::capacity::CapacityMonitor;
-use crate::fail_open::FailOpenGate;
-use crate::flow_sync::FlowSync;
-use crate::group_gateways::GroupGatewayMonitor;
-use crate::group_networks::GroupNetworks;
-use crate::health_targets::HealthCheckedServices;
-use crate::installer::{DataPathAdapter, ForwardingTableInstallStatus, ForwardingTableInstaller};
-use crate::interface_settings::InterfaceSettingsMonitor;
-use crate::misdirected_traffic::MisdirectedTraffic;
-use crate::moved_connections::MovedConnectionFile;
-use crate::networks::TrafficCountersAtRouteWithdrawal;
-use crate::outcomes::SharedOutcomes;
-use crate::owner_hook::OwnerHookProgressTracker;
-use crate::pair::PeerHeartbeatSeenFlag;
-use crate::passive_checks::SharedExclusions;
+use crate::announcement::misdirected_traffic::MisdirectedTraffic;
+use crate::announcement::owner_hook::OwnerHookProgressTracker;
+use crate::announcement::routing::monitor::RoutingMonitor;
+use crate::backends::backend_dns::BackendResolver;
+use crate::backends::fail_open::FailOpenGate;
+use crate::backends::health_targets::HealthCheckedServices;
+use crate::clients::outcomes::SharedOutcomes;
+use crate::clients::passive_checks::SharedExclusions;
+use crate::clients::vip_probe::SharedVipProbeResults;
+use crate::connectivity::Connectivity;
+use crate::forwarding::capacity::CapacityMonitor;
+use crate::forwarding::flow_sync::FlowSync;
+use crate::forwarding::installer::{DataPathAdapter, ForwardingTableInstallStatus, ForwardingTableInstaller};
+use crate::forwarding::moved_connections::MovedConnectionFile;
+use crate::host_network::interface_settings::InterfaceSettingsMonitor;
+use crate::host_network::networks::TrafficCountersAtRouteWithdrawal;
+use crate::host_network::uplinks::UplinkMonitor;
 use crate::readiness::{FailedTrials, ReadinessSources, TrackedChecks};
-use crate::routing::monitor::RoutingMonitor;
-use crate::self_health::GatewayReachability;
-use crate::sticky_clients::StickyClientCounter;
-use crate::uplinks::UplinkMonitor;
-use crate::vip_probe::SharedVipProbeResults;
+use crate::standalone::pair::PeerHeartbeatSeenFlag;
+use crate::stickiness::sticky_clients::StickyClientCounter;
 
 /// Owns the components of a balancer. The daemon's tasks, the admin API and the metrics share it.
 pub struct Balancer {
@@ -85,10 +83,8 @@ pub struct Balancer {
     pub misdirected_traffic: Arc<MisdirectedTraffic>,
     /// How full the flow table and the other limited resources are.
     pub capacity: Arc<CapacityMonitor>,
-    /// Checks the gateways of the groups.
-    pub group_gateways: Arc<GroupGatewayMonitor>,
-    /// Checks the networks that the groups use.
-    pub group_networks: Arc<GroupNetworks>,
+    /// Knows which networks and gateways this balancer has.
+    pub connectivity: Arc<Connectivity>,
     /// Finds uplinks that the data path does not use.
     pub uplink_monitor: Arc<UplinkMonitor>,
     /// Finds settings of the interfaces that lose traffic.
@@ -98,7 +94,6 @@ pub struct Balancer {
     /// Holds back check results while a service may be about to fail open.
     pub fail_open_gate: Arc<FailOpenGate>,
     pub(crate) failed_trials: Arc<FailedTrials>,
-    gateway_reachability: GatewayReachability,
     routed_traffic: TrafficCountersAtRouteWithdrawal,
     self_health: Mutex<SelfHealth>,
     /// [`Balancer::stop`] takes the installer, because dropping it joins its thread.
@@ -156,6 +151,8 @@ impl Balancer {
         // Tracked health checks have a separate limit on concurrent scripts. Backend health check
         // scripts therefore cannot delay a failover.
         let tracked_probe = probe.clone().with_script_dir(scripts.clone());
+        let owner_hook_progress = Arc::new(OwnerHookProgressTracker::new(config));
+        let connectivity = Connectivity::new(data_path.data_path().clone(), owner_hook_progress.is_routed());
         Ok(Arc::new(Balancer {
             config: config.clone(),
             cluster: cluster.clone(),
@@ -176,17 +173,15 @@ impl Balancer {
             outcomes: Arc::default(),
             fail_open_gate,
             backend_resolver: Arc::default(),
-            owner_hook_progress: Arc::new(OwnerHookProgressTracker::new(config)),
+            owner_hook_progress,
             routing_monitor: Arc::default(),
             misdirected_traffic: Arc::default(),
             capacity: Arc::default(),
-            group_gateways: Arc::default(),
-            group_networks: Arc::default(),
+            connectivity: Arc::new(connectivity),
             uplink_monitor: Arc::default(),
             interface_settings: Arc::default(),
             has_reached_peer,
             failed_trials: Arc::default(),
-            gateway_reachability: GatewayReachability::default(),
             routed_traffic: Default::default(),
             self_health: Mutex::default(),
             table_installer: Mutex::new(Some(Arc::new(installer))),
@@ -207,8 +202,7 @@ impl Balancer {
             tracked_checks: self.tracked_checks.clone(),
             owner_hook_progress: self.owner_hook_progress.clone(),
             routing_monitor: self.routing_monitor.clone(),
-            group_gateways: self.group_gateways.clone(),
-            group_networks: self.group_networks.clone(),
+            connectivity: self.connectivity.clone(),
             failed_trials: self.failed_trials.clone(),
         }
     }

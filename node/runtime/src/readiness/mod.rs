@@ -2,6 +2,7 @@
 //! [`komainu_state::readiness`] describes the model and compares the nodes.
 
 mod backends;
+pub(crate) mod owner_faults;
 mod signals;
 mod sources;
 mod tracked;
@@ -28,8 +29,8 @@ pub(crate) use self::backends::find_backends_to_avoid;
 pub use self::sources::ReadinessSources;
 pub use self::tracked::{TrackedCheckResult, TrackedChecks};
 pub use self::warnings::{FailedTrials, add_backend_warnings};
-use crate::default_routes::DefaultRouteHistory;
-use crate::networks::{LocalSubnets, has_same_topology};
+use crate::host_network::default_routes::DefaultRouteHistory;
+use crate::host_network::networks::{LocalSubnets, has_same_topology};
 
 /// The interval between measurements of this node's readiness.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
@@ -68,7 +69,7 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
         if !has_same_topology(&previous, &snapshot) {
             subnets = LocalSubnets::of_data_path(sources.lane().as_ref());
         }
-        sources.group_networks.update_usage(&view.state, sources.lane().as_ref());
+        sources.connectivity.update_layout(&view.state);
         sources.tracked_checks.update_from_state(&view.state);
         histories.retain(|id, _| view.state.group(*id).is_some());
         let is_owner = view.state.groups.iter().any(|group| group.owner == Some(view.node.id));
@@ -117,7 +118,7 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
         let health_change = sources.tracked_checks.wait_for_health_change();
         tokio::select! {
             _ = health_change => {}
-            () = sources.group_networks.link_change.notified() => {}
+            () = sources.connectivity.link_change.notified() => {}
             () = next_tick(MEASURE_INTERVAL), if pause <= MEASURE_INTERVAL => {}
             () = tokio::time::sleep(pause.min(MAX_MEASUREMENT_PAUSE)), if pause > MEASURE_INTERVAL => {}
         }
@@ -260,7 +261,7 @@ mod tests {
     use komainu_state::readiness::ReadinessMeasurement;
 
     use super::*;
-    use crate::balancer::conditions::tests::{group_toml, owner_view};
+    use crate::testing::{group_toml, owner_view};
 
     /// Returns the warnings of a node that loses its group because of `failure`, and its warnings after
     /// it has served the group again.

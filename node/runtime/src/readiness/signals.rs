@@ -12,9 +12,9 @@ use komainu_state::{GroupState, ServiceState};
 
 use super::backends::{BackendReachability, service_reachability};
 use super::sources::ReadinessSources;
-use crate::default_routes::{DefaultRouteHistory, count_services_without_default_route};
-use crate::networks::LocalSubnets;
-use crate::routing::monitor::{self, AnnouncementState, SESSION_DOWN_GRACE_PERIOD};
+use crate::announcement::routing::monitor::{self, AnnouncementState, SESSION_DOWN_GRACE_PERIOD};
+use crate::host_network::default_routes::{DefaultRouteHistory, count_services_without_default_route};
+use crate::host_network::networks::LocalSubnets;
 
 /// How long HAProxy may be down before the owner reports itself as not ready. This period starts
 /// after the supervisor has already spent one second trying to restart HAProxy.
@@ -25,9 +25,6 @@ const ROUTE_EXPORT_GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// How long the owner may lack its default route. Restarting a network manager removes the route
 /// for a moment.
 const DEFAULT_ROUTE_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// How long the owner may lack a gateway of the group. If the gateway itself has failed, the other
-/// balancers report that within this time, and the group stays.
-const GROUP_GATEWAY_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// How long a new owner may retry a failing owner hook. This covers four attempts.
 const OWNER_HOOK_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -54,15 +51,7 @@ impl ReadinessSources {
         ];
         let reply_routes = self.lane().reply_routes();
         measurements.extend(measure_default_routes(view, group, &reply_routes, default_routes));
-        let [links, neighbours, mut gateway] = self.group_networks.measure(group.id);
-        let status = self.group_gateways.status(&view.state, group, &reply_routes);
-        gateway.failing_services += status.failing_services;
-        gateway.uncertain_services += status.uncertain_services;
-        // The other balancers report a failed gateway from `gateways` as uncertain well before it is down here.
-        if status.failing_services == 0 {
-            gateway.grace_period = GROUP_GATEWAY_GRACE_PERIOD;
-        }
-        measurements.extend([links, neighbours, gateway]);
+        measurements.extend(self.connectivity.judge().measure(group.id));
         measurements.extend(self.measure_proxy_readiness(view, &services));
         measurements.extend(self.measure_owner_hook_readiness(group, &services));
         if group.config.announce == Announce::Route {

@@ -8,11 +8,10 @@ use komainu_packet::lane::SharedPacketDataPath;
 
 use super::tracked::TrackedChecks;
 use super::warnings::FailedTrials;
-use crate::group_gateways::GroupGatewayMonitor;
-use crate::group_networks::GroupNetworks;
-use crate::installer::DataPathAdapter;
-use crate::owner_hook::OwnerHookProgressTracker;
-use crate::routing::monitor::RoutingMonitor;
+use crate::announcement::owner_hook::OwnerHookProgressTracker;
+use crate::announcement::routing::monitor::RoutingMonitor;
+use crate::connectivity::Connectivity;
+use crate::forwarding::installer::DataPathAdapter;
 
 /// Each field is the balancer's field of the same name.
 pub struct ReadinessSources {
@@ -22,8 +21,7 @@ pub struct ReadinessSources {
     pub(crate) tracked_checks: Arc<TrackedChecks>,
     pub(crate) owner_hook_progress: Arc<OwnerHookProgressTracker>,
     pub(crate) routing_monitor: Arc<RoutingMonitor>,
-    pub(crate) group_gateways: Arc<GroupGatewayMonitor>,
-    pub(crate) group_networks: Arc<GroupNetworks>,
+    pub(crate) connectivity: Arc<Connectivity>,
     pub(crate) failed_trials: Arc<FailedTrials>,
 }
 

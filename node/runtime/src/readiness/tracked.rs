@@ -212,9 +212,7 @@ mod tests {
     use komainu_state::{Change, Command};
 
     use super::*;
-    use crate::balancer::conditions::tests::{
-        SwitchableProbe, group_toml, owner_view, poll_warnings, standby_view,
-    };
+    use crate::testing::{SwitchableProbe, group_toml, owner_view, poll_warnings, standby_view};
 
     /// A mock DNS server on port 53, which the test can stop. Health checks on all other ports
     /// always pass.

@@ -57,10 +57,8 @@ mod tests {
     use komainu_state::api::HealthObservation;
 
     use super::*;
-    use crate::balancer::conditions::tests::{
-        SwitchableProbe, group_toml, poll_warnings, service_toml, standby_view,
-    };
-    use crate::health_targets::check_target;
+    use crate::backends::health_targets::check_target;
+    use crate::testing::{SwitchableProbe, group_toml, poll_warnings, service_toml, standby_view};
 
     #[tokio::test]
     async fn backend_that_fails_only_on_this_node_is_reported_until_its_check_passes() {

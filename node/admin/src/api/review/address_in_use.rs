@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::Document;
-use komainu_runtime::neighbours::addresses_added_by_config;
-use komainu_runtime::networks::{self, LocalSubnets};
+use komainu_runtime::host_network::neighbours::addresses_added_by_config;
+use komainu_runtime::host_network::networks::{self, LocalSubnets};
 use komainu_state::{ConfigProblem, FormerHolder, State};
 
 use super::separate_subnets;

@@ -111,7 +111,7 @@ async fn review(
 
 /// A rollback could not hand such VIPs back. A repeated command, which adds no address, is harmless.
 fn reject_cutover_without_holder(state: &State, document: &Document) -> Result<(), Status> {
-    if komainu_runtime::neighbours::addresses_added_by_config(state, document).is_empty() {
+    if komainu_runtime::host_network::neighbours::addresses_added_by_config(state, document).is_empty() {
         return Ok(());
     }
     Err(errors::invalid_argument(
@@ -206,7 +206,7 @@ async fn review_and_commit(
         }
         other => other,
     };
-    komainu_runtime::source_hashes::protect_from(&change, &context.cluster, who)
+    komainu_runtime::stickiness::source_hashes::protect_from(&change, &context.cluster, who)
         .await
         .map_err(errors::status_from_raft_proposal_error)?;
     let mut outcome =

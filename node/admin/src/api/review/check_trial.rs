@@ -17,7 +17,7 @@ use komainu_proto::cluster::{
 };
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{AdminState, CheckType, Document, Health, HealthCheck, NodeId, Service};
-use komainu_runtime::health_targets::check_target;
+use komainu_runtime::backends::health_targets::check_target;
 use komainu_state::State;
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use komainu_proto::domain::{Backend, Document, Service, UserRole};
-use komainu_runtime::backend_dns::{self, preview};
+use komainu_runtime::backends::backend_dns::{self, preview};
 use komainu_state::{AUTOMATIC_CHANGE_AUTHOR, Change, ConfigProblem, DiffLine, State};
 
 use crate::api::context::Context;

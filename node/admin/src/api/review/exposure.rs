@@ -14,8 +14,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use axum::http::Uri;
 use komainu_proto::domain::{Document, Group, Service, UserRole};
 use komainu_proto::error_details::truncate_text;
-use komainu_runtime::backend_dns::preview::{look_up_addresses, look_up_pools};
-use komainu_runtime::node_addresses::NodeAddresses;
+use komainu_runtime::backends::backend_dns::preview::{look_up_addresses, look_up_pools};
+use komainu_runtime::peers::node_addresses::NodeAddresses;
 use komainu_state::State;
 use tonic::Status;
 

@@ -176,7 +176,7 @@ pub async fn set(
         let result = State::clone(&state).apply(state.index + 1, &Command::from_leader(0, command));
         result.map_err(errors::status_from_rejected_change)?
     } else {
-        komainu_runtime::source_hashes::protect_from(&command, &context.cluster, &caller.name)
+        komainu_runtime::stickiness::source_hashes::protect_from(&command, &context.cluster, &caller.name)
             .await
             .map_err(errors::status_from_raft_proposal_error)?;
         commit(context, change, &caller).await?

@@ -17,9 +17,11 @@ use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{Announce, Document, Mode, Role};
 use komainu_proto::keys::FieldPath;
 use komainu_proto::network::same_prefix;
-use komainu_runtime::networks::LocalSubnets;
+use komainu_runtime::host_network::networks::LocalSubnets;
+use komainu_runtime::host_network::unlisted_networks::{
+    UnlistedSubnet, find_unlisted_subnets, needs_listed_interface,
+};
 use komainu_runtime::peers::query_peers;
-use komainu_runtime::unlisted_networks::{UnlistedSubnet, find_unlisted_subnets, needs_listed_interface};
 use komainu_state::{ConfigProblem, State};
 use komainu_system::host;
 

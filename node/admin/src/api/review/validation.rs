@@ -14,7 +14,7 @@ use komainu_packet::lane::kernel::abi;
 use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{Document, Mode, Role};
-use komainu_runtime::backend_dns;
+use komainu_runtime::backends::backend_dns;
 use komainu_state::encryption::ClusterKey;
 use komainu_state::{ConfigProblem, State, ValidationContext, validate};
 use komainu_system::host;

@@ -7,7 +7,7 @@ use komainu_cluster::node_names::node_name;
 use komainu_proto::admin::{Flow, FlowsRequest, TraceRequest, TraceResponse};
 use komainu_proto::cluster::{FlowEntry, FlowsQuery, TraceQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::domain::{self, BackendId, NodeId, Ports, Scheduler, ServiceId};
-use komainu_runtime::planner;
+use komainu_runtime::forwarding::planner;
 use komainu_state::{ServiceState, State};
 use tonic::Status;
 

@@ -20,8 +20,8 @@ use komainu_proto::domain::NodeId;
 use komainu_proto::network::Network;
 use komainu_protocol::flowsync::PeerStatus;
 use komainu_runtime::balancer::Balancer;
-use komainu_runtime::neighbours;
-use komainu_runtime::vip_probe::ServiceProbeResult as ProbeResult;
+use komainu_runtime::clients::vip_probe::ServiceProbeResult as ProbeResult;
+use komainu_runtime::host_network::neighbours;
 use komainu_system::saturating_millis;
 use prost::Message;
 
@@ -94,11 +94,9 @@ pub fn answer_query(context: &Context, query: Query) -> Answer {
         (Query::Outages(_), _) => Answer::Outages(
             context.history_store.own_observations().iter().map(HistoryLine::to_text).collect(),
         ),
-        (Query::Networks(_), balancer) => Answer::Networks(
-            balancer
-                .map(|b| b.group_networks.networks_response(&b.lane().network_snapshot()))
-                .unwrap_or_default(),
-        ),
+        (Query::Networks(_), balancer) => {
+            Answer::Networks(balancer.map(|b| b.connectivity.report()).unwrap_or_default())
+        }
         (Query::Subnets(_), balancer) => {
             let data_path = balancer.map(|balancer| balancer.lane().as_ref());
             let is_routed = balancer.is_some_and(|balancer| balancer.owner_hook_progress.is_routed());

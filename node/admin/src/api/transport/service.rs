@@ -10,7 +10,7 @@ use komainu_config::node::is_node_name;
 use komainu_proto::admin::admin_server::Admin;
 use komainu_proto::admin::*;
 use komainu_proto::domain::{self, NodeId, UserRole};
-use komainu_runtime::pair;
+use komainu_runtime::standalone::pair;
 use komainu_state::api::{NodeIdentity, SelfHealth};
 use komainu_state::{Change, DeploymentTarget, GroupState, MAX_HISTORY_REVISIONS, State, formats};
 use komainu_view::build;
