@@ -1,4 +1,4 @@
-//! What a backend does with one HTTP request.
+//! The response of a backend to one HTTP request, or its failure to respond.
 
 use std::io::{self, Write};
 use std::sync::Arc;

@@ -34,6 +34,9 @@ mod wire;
 
 use std::str::FromStr;
 
+// The model takes the generator from here, because the tests of `node/diagnosis` include the model too.
+use komainu_tests::kit::Rng;
+
 use self::model::Site;
 use self::readme_site::Event;
 use self::survey::Survey;

@@ -18,10 +18,12 @@ mod healthy;
 mod model;
 mod recorded;
 #[allow(dead_code, reason = "the differential tests use the rest")]
-#[path = "../../../../tests/tests/differential/rng.rs"]
+#[path = "../../../../tests/src/kit/rng.rs"]
 mod rng;
 mod traffic;
 mod world;
+
+use self::rng::Rng;
 
 /// Returns the number of sites or traces that a test draws. `make suite NAME=diagnosis` sets a factor.
 fn scaled(count: u64) -> u64 {

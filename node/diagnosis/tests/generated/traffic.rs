@@ -44,7 +44,7 @@ pub struct Traffic {
 }
 
 pub fn chance(rng: &mut Rng, probability: f64) -> bool {
-    (rng.next() as f64) < probability * u64::MAX as f64
+    (rng.next_u64() as f64) < probability * u64::MAX as f64
 }
 
 impl Traffic {
@@ -97,7 +97,7 @@ impl Traffic {
 
     /// Returns the visits of the episode that begins at `start_ms`, latest first.
     pub fn episode(&self, start_ms: u64, rng: &mut Rng) -> Vec<Visit> {
-        let mut visits = Site { traffic_seed: rng.next(), ..self.site.clone() }.visits();
+        let mut visits = Site { traffic_seed: rng.next_u64(), ..self.site.clone() }.visits();
         // Only one user meets the error page.
         visits.retain(|visit| visit.user == 0 || visit.requests[0].status < 500);
         visits.iter_mut().for_each(|visit| visit.start_ms += start_ms);
@@ -121,7 +121,7 @@ impl Traffic {
         let mut arrive = |per_second: f64, user: Option<usize>, requests: &'static [Request]| {
             let mut at = period.start as f64;
             loop {
-                at -= (1.0 - rng.next() as f64 / u64::MAX as f64).ln() * 1000.0 / per_second;
+                at -= (1.0 - rng.next_u64() as f64 / u64::MAX as f64).ln() * 1000.0 / per_second;
                 if at >= period.end as f64 {
                     break;
                 }

@@ -119,7 +119,7 @@ impl World {
             wrong_exclusions: Vec::new(),
             samples_often: false,
             start: Instant::now(),
-            rng: Rng::new(Rng::new(seed).next()),
+            rng: Rng::new(Rng::new(seed).next_u64()),
             events: vec![Vec::new(); HORIZON],
             totals: vec![Totals::default(); config.backends],
             admissions: vec![Admission::Full; config.backends],
@@ -271,9 +271,11 @@ impl World {
             return (user % count, self.now_ms < 2000);
         }
         for _ in 0..100 {
-            self.turn =
-                if config.scheduler == Scheduler::Maglev { self.rng.next() as usize } else { self.turn + 1 }
-                    % count;
+            self.turn = if config.scheduler == Scheduler::Maglev {
+                self.rng.next_u64() as usize
+            } else {
+                self.turn + 1
+            } % count;
             let is_admitted = match self.admissions[self.turn] {
                 Admission::Full => true,
                 Admission::Trial => self.rng.one_in_n_chance(TRIAL_SHARE_DIVISOR.into()),

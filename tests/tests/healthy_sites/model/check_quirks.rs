@@ -1,9 +1,8 @@
 //! Draws the sites whose main quirk is aimed at the health check.
 
-use komainu_tests::kit::Rng;
-
 use super::draw::{Kind, draw_config, draw_quirk};
 use super::{HealthCheck, Mode, Quirk, Scheduler, Scope, Site};
+use crate::Rng;
 
 /// One in this many seeds has such a site. They are even seeds, whose other quirks still all occur.
 const SEEDS_PER_SITE: u64 = 4;

@@ -5,12 +5,11 @@
 
 use std::ops::Range;
 
-use komainu_tests::kit::Rng;
-
 use super::schedule::{BANNED_USER, TRAFFIC_MS};
 use super::{
     Config, HealthCheck, Mode, Packet, PacketChoice, Quirk, Refusal, Scheduler, Scope, Side, Site, Stickiness,
 };
+use crate::Rng;
 
 /// More quirks would make a finding hard to attribute.
 const MAX_QUIRKS: usize = 3;

@@ -9,7 +9,7 @@ pub mod schedule;
 use std::fmt;
 use std::ops::Range;
 
-use komainu_tests::kit::Rng;
+use crate::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {

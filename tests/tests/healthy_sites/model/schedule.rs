@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
-use komainu_tests::kit::Rng;
-
 use super::{Quirk, Site};
+use crate::Rng;
 
 /// Visits begin during this time. It leaves a balancer several seconds to react to a quirk, and
 /// several more in which clients notice the reaction.
