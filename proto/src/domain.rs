@@ -137,6 +137,15 @@ backend_keys!(declare {
     }
 });
 
+impl Document {
+    /// Removes the administrative states of the backends, which are no part of a revision.
+    pub fn clear_admin_states(&mut self) {
+        for backend in self.services.iter_mut().flat_map(|service| &mut service.backends) {
+            backend.admin = None;
+        }
+    }
+}
+
 impl Group {
     /// Returns whether any traffic to the group's VIPs goes to the owner's own network stack.
     pub fn delivers_to_host_stack(&self) -> bool {

@@ -11,9 +11,11 @@
 //! the help text. The reference page prints the second and any further paragraphs. Both add the
 //! range and the default themselves.
 //!
-//! Up to three attributes follow the doc comment, in this order:
+//! Up to four attributes follow the doc comment, in this order:
 //!
 //! - `#[secret(…)]` names the [`Secret`] part of the value, which viewers cannot read.
+//! - `#[sticky(…)]` names the key's effect on [`Stickiness`]. The verdict and the warnings about moved
+//!   clients follow it.
 //! - `#[key(field = value, …)]` sets further fields of the [`Key`], such as its [`Scope`].
 //! - `#[serde(…)]` is passed to the field.
 //!
@@ -32,12 +34,14 @@ pub(crate) mod kind;
 mod path;
 mod scope;
 mod secret;
+mod sticky;
 mod table;
 
 pub use path::{FieldPath, ParsedPath, PathSegment};
 pub use scope::Scope;
 pub(crate) use secret::SecretTexts;
 pub use secret::{Secret, SecretValues, visit_secrets};
+pub use sticky::{Stickiness, StickySetting};
 pub use table::{KEYS, Key, keys_of};
 
 pub use self::hidden::HIDDEN;
@@ -254,6 +258,7 @@ macro_rules! service_keys {
             ///
             /// A client stays on its backend until this time after its last connection. By default
             /// there is no persistence.
+            #[sticky(ByAddress)]
             #[serde(default, skip_serializing_if = "is_default")]
             persistence_ms in 1_000..=86_400_000: Option<u32>;
             /// Share persistence with
@@ -261,17 +266,20 @@ macro_rules! service_keys {
             /// The name of another service. A client then reaches the same machine in both services.
             ///
             /// Up to 16 services can share their persistence.
+            #[sticky(Placement)]
             #[serde(default, skip_serializing_if = "is_default")]
             persistence_with: Option<String>;
             /// Persistence prefix length (IPv4)
             ///
             /// IPv4 clients that share a prefix of this length share a backend.
+            #[sticky(AddressPrefix)]
             #[key(implied = "32".to_owned())]
             #[serde(default, skip_serializing_if = "is_default")]
             persistence_prefix in 1..=32: Option<u32>;
             /// Persistence prefix length (IPv6)
             ///
             /// IPv6 clients that share a prefix of this length share a backend.
+            #[sticky(AddressPrefix)]
             #[key(implied = "128".to_owned())]
             #[serde(default, skip_serializing_if = "is_default")]
             persistence_prefix6 in 1..=128: Option<u32>;
@@ -318,6 +326,7 @@ macro_rules! service_keys {
             ///
             /// How a source IP scheduler identifies backends. Komainu chooses and keeps the value, and
             /// changing it moves clients.
+            #[sticky(Placement)]
             #[key(scope = SOURCE_IP_SCHEDULERS)]
             #[serde(default, skip_serializing_if = "is_default")]
             hash_by: Option<HashBy>;
@@ -552,6 +561,7 @@ macro_rules! http_keys {
             ///
             /// The name of a cookie that keeps each client on one backend. By default there are no
             /// sticky sessions.
+            #[sticky(ByContent)]
             #[key(scope = SEVERAL_ACTIVE_BACKENDS)]
             cookie: Option<String>;
             /// Affinity by content
@@ -560,6 +570,7 @@ macro_rules! http_keys {
             /// `cookie:NAME` for the application's own cookie. Mode `tcp` has `rdp_token`.
             ///
             /// An unused value is forgotten after `persistence_ms`, or else after one hour.
+            #[sticky(ByContent)]
             sticky_by: Option<String>;
             /// Rewrite redirects
             ///
@@ -817,7 +828,8 @@ macro_rules! declare {
     (
         { each $each:tt $(#[$meta:meta])* $name:ident { $($(#[$own_meta:meta])* $own:ident: $own_type:ty = $own_default:expr;)* } }
         $(
-            $(#[doc = $doc:literal])* $(#[secret($secret:ident)])? $(#[key $facts:tt])? $(#[serde $serde:tt])*
+            $(#[doc = $doc:literal])* $(#[secret($secret:ident)])? $(#[sticky($sticky:ident)])?
+            $(#[key $facts:tt])? $(#[serde $serde:tt])*
             $key:ident $(in $least:literal..=$most:literal)?: $type:ty $(= $default:expr)?;
         )*
     ) => {
@@ -836,6 +848,15 @@ macro_rules! declare {
                     $((stringify!($key), self.$key != default.$key, &self.$key),)*
                 ];
                 fields.iter().filter(|field| field.1).map(|field| (field.0, field.2)).collect()
+            }
+
+            /// Returns the keys of this table that are declared as sticky.
+            pub fn declared_sticky_settings(&self) -> Vec<$crate::keys::StickySetting> {
+                vec![$($($crate::keys::StickySetting {
+                    key: stringify!($key),
+                    effect: $crate::keys::Stickiness::$sticky,
+                    value: self.$key.as_ref().map(ToString::to_string),
+                },)?)*]
             }
 
             /// Returns the values of the keys that are declared as secret.

@@ -14,6 +14,7 @@
 //! - [`ports`]: the ports and port ranges of virtual services and of local delivery.
 //! - [`error_details`]: the structured reasons for a rejected call, carried in a gRPC status.
 //! - [`diff_display`]: the formatting of configuration values in diffs.
+//! - `stickiness`: the stickiness of a service, which follows from the declarations of its keys.
 //! - [`text`]: the decoding of text files as editors and shells save them.
 //! - [`verdict`]: the keywords of the verdict on a change.
 //! - [`vocabulary`]: the declarations of the configuration keywords.
@@ -38,6 +39,7 @@ pub mod login;
 pub mod network;
 pub mod password;
 pub mod ports;
+mod stickiness;
 pub mod text;
 pub mod verdict;
 pub mod vocabulary;

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use super::kind::{KeyType, ValueKind};
 use super::scope::*;
-use super::{ParsedPath, Secret, TCP_KEYS};
+use super::{ParsedPath, Secret, Stickiness, TCP_KEYS};
 use crate::domain::*;
 use crate::http::*;
 use crate::login::Login;
@@ -33,6 +33,8 @@ pub struct Key {
     pub range: Option<RangeInclusive<u64>>,
     /// The part of the value that viewers cannot read.
     pub secret: Option<Secret>,
+    /// How the key affects the backend of a returning client.
+    pub stickiness: Option<Stickiness>,
     /// Where the key has an effect, if validation also accepts it elsewhere.
     pub scope: Option<Scope>,
     /// The lines of the doc comment.
@@ -80,7 +82,7 @@ macro_rules! describe_keys {
     (
         { $table:literal }
         $(
-            $(#[doc = $doc:literal])* $(#[secret($secret:ident)])?
+            $(#[doc = $doc:literal])* $(#[secret($secret:ident)])? $(#[sticky($sticky:ident)])?
             $(#[key($($field:ident = $value:expr),+)])? $(#[serde $serde:tt])*
             $key:ident $(in $least:literal..=$most:literal)?: $type:ty $(= $default:expr)?;
         )*
@@ -93,6 +95,7 @@ macro_rules! describe_keys {
             $(key.default = Some(<$type as $crate::diff_display::DiffDisplay>::to_diff_text(&$default));)?
             $(key.range = Some($least..=$most);)?
             $(key.secret = Some($crate::keys::Secret::$secret);)?
+            $(key.stickiness = Some($crate::keys::Stickiness::$sticky);)?
             $($(key.$field = $value.into();)+)?
             key
         }),*]
@@ -184,6 +187,7 @@ pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         /// Load-balancing algorithm
         ///
         /// The default is `maglev`, or `round_robin` in modes `http` and `tcp`.
+        #[sticky(Placement)]
         #[key(scope = SCHEDULED_FLOWS)]
         scheduler: Scheduler;
     };

@@ -123,13 +123,10 @@ async fn query_persistence(context: &Context, address: IpAddr, reset: bool) -> C
             )),
         }
     }
-    let is_sticky_by_content = |service: &Service| {
-        service.http.as_ref().is_some_and(|http| http.cookie.is_some() || http.sticky_by.is_some())
-    };
     all.notes.extend(name_services(
         &view.state,
         "These services recognise a client by a cookie or another value, which only the client can discard",
-        is_sticky_by_content,
+        Service::is_sticky_by_content,
     ));
     all
 }

@@ -130,10 +130,7 @@ impl Judge {
         BackendFacts {
             name: backend.health_event_subject(&config.name),
             counts_requests: has_http_responses(config),
-            is_sticky: config.has_persistence_table()
-                || config.has_client_side_stickiness()
-                || config.has_source_ip_scheduler()
-                || config.sticky_by().is_some(),
+            is_sticky: config.is_sticky(),
             has_check: service.has_health_check(),
             check,
             watched: now.duration_since(*passing_since),

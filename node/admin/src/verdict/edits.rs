@@ -38,12 +38,6 @@ pub(super) fn limits(service: &Service) -> impl PartialEq {
     )
 }
 
-/// Returns the settings that return a client to its backend.
-pub(super) fn affinity(service: &Service) -> impl PartialEq {
-    let Http { cookie, sticky_by, .. } = http(service);
-    (service.scheduler, service.persistence_ms, cookie, sticky_by)
-}
-
 /// Returns the settings with which the proxy itself can redirect a request.
 pub(super) fn redirects(service: &Service) -> impl PartialEq {
     let Http { redirect_from, redirect_to, redirects, auth_url, haproxy, .. } = http(service);
@@ -101,11 +95,7 @@ pub(super) fn new_backends(old: &Service, state: &ServiceState) -> Vec<String> {
         Scheduler::Maglev => config.mode.is_proxied(),
         Scheduler::SourceIp | Scheduler::SourceIpShared | Scheduler::ActiveBackup => true,
     };
-    if ties_clients
-        || config.persistence_ms.is_some()
-        || http(config).cookie.is_some()
-        || config.sticky_by().is_some()
-    {
+    if ties_clients || config.remembers_clients() {
         return Vec::new();
     }
     let is_known =
@@ -137,11 +127,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sticky_by_is_affinity_and_fixed_responses_and_login_exceptions_are_limits() {
+    fn fixed_responses_and_login_exceptions_are_limits() {
         let with = |http: Http| Service { http: Some(http), ..Service::default() };
         let plain = with(Http::default());
-        let sticky = with(Http { sticky_by: Some("header X-User".to_owned()), ..Http::default() });
-        assert!(affinity(&sticky) != affinity(&plain));
         let responding = with(Http { responses: vec!["/old 403".to_owned()], ..Http::default() });
         let open = with(Http { no_login_from: vec!["10.0.0.0/8".parse().unwrap()], ..Http::default() });
         assert!(limits(&responding) != limits(&plain) && limits(&open) != limits(&plain));

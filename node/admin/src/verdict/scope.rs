@@ -11,8 +11,8 @@ use komainu_state::{BackendState, GroupState, PendingConfirm, ServiceState, Stat
 use komainu_view::health::is_backend_failed;
 
 use super::edits::{
-    admission, affects_listener, affinity, client_tls, has_same_backends, limits, may_use_certificate,
-    new_backends, only_denies_more, redirects, routing, shortened_timeout,
+    admission, affects_listener, client_tls, has_same_backends, limits, may_use_certificate, new_backends,
+    only_denies_more, redirects, routing, shortened_timeout,
 };
 use crate::api::no_backend;
 use crate::api::review::sites::{diverted_site, lost_sites};
@@ -94,7 +94,8 @@ pub(super) fn scope_of_change(state: &State, pending: &PendingConfirm, before: O
                 && !checks_differ
                 && versions.is_some_and(|(old, new)| has_same_backends(old, new)),
             changes_limits: versions.is_some_and(|(old, new)| limits(old) != limits(new)),
-            changes_affinity: versions.is_some_and(|(old, new)| affinity(old) != affinity(new)),
+            changes_affinity: versions
+                .is_some_and(|(old, new)| old.sticky_settings() != new.sticky_settings()),
             changes_redirects: versions.is_none_or(|(old, new)| redirects(old) != redirects(new)),
             shortened_timeout: versions.and_then(|(old, new)| shortened_timeout(old, new)),
             lost_host: versions.and_then(|(old, _)| lost_host(old)),

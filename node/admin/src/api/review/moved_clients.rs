@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use komainu_proto::affinity::StickyBy;
 use komainu_proto::domain::{AdminState, Backend, HashBy, Protocol, Scheduler, Service, UdpFlows};
+use komainu_proto::keys::{Stickiness, StickySetting};
 use komainu_state::ServiceState;
 
 /// An active service and its new configuration.
@@ -35,29 +36,30 @@ impl Edit<'_> {
     /// Returns the key whose change sends sticky clients to other backends.
     pub(super) fn key_that_moves_sticky_clients(&self) -> Option<&'static str> {
         let old = &self.old.config;
-        let new = self.new;
-        let remembers_clients = old.has_persistence_table() || old.has_client_side_stickiness();
-        if !remembers_clients {
+        if !old.remembers_clients() {
             return self.key_that_moves_hashed_clients();
         }
-        let is_by_address = remembers_addresses(old);
-        first_key([
-            ("scheduler", new.scheduler == Scheduler::ActiveBackup && old.scheduler != new.scheduler),
-            ("cookie", old.cookie().is_some() && old.cookie() != new.cookie()),
-            ("sticky_by", old.sticky_by().is_some() && old.sticky_by() != new.sticky_by()),
-            ("persistence_ms", is_by_address && !remembers_addresses(new)),
-            (
-                "persistence_prefix",
-                is_by_address && old.persistence_prefix.unwrap_or(32) != new.persistence_prefix.unwrap_or(32),
-            ),
-            (
-                "persistence_prefix6",
-                is_by_address
-                    && old.persistence_prefix6.unwrap_or(128) != new.persistence_prefix6.unwrap_or(128),
-            ),
-            ("backend", self.takes_backend_from_its_clients()),
-            ("vip", is_by_address && !old.mode.is_proxied() && self.removes_vip()),
-        ])
+        let mut settings = old.sticky_settings().into_iter().zip(self.new.sticky_settings());
+        let cause = settings.find(|(was, is)| self.moves_remembered_clients(was, is));
+        cause.map(|(setting, _)| setting.key).or_else(|| {
+            first_key([
+                ("backend", self.takes_backend_from_its_clients()),
+                ("vip", remembers_addresses(old) && !old.mode.is_proxied() && self.removes_vip()),
+            ])
+        })
+    }
+
+    fn moves_remembered_clients(&self, was: &StickySetting, is: &StickySetting) -> bool {
+        let is_by_address = remembers_addresses(&self.old.config);
+        match was.effect {
+            // Only `active_backup` overrides the backend that a client already has.
+            Stickiness::Placement => {
+                was != is && self.new.scheduler == Scheduler::ActiveBackup && !self.old.is_active_backup()
+            }
+            Stickiness::ByContent => was != is && was.value.is_some(),
+            Stickiness::ByAddress => is_by_address && !remembers_addresses(self.new),
+            Stickiness::AddressPrefix => was != is && is_by_address,
+        }
     }
 
     fn key_that_moves_hashed_clients(&self) -> Option<&'static str> {

@@ -22,9 +22,7 @@ pub(super) fn sticky_clients(
     since_last_request_ms: Option<u64>,
 ) -> Option<StickyClients> {
     let config = &service.config;
-    if backend.admin != AdminState::Draining
-        || !(config.has_persistence_table() || config.has_client_side_stickiness())
-    {
+    if backend.admin != AdminState::Draining || !config.remembers_clients() {
         return None;
     }
     let mut clients = StickyClients::default();
