@@ -47,11 +47,13 @@ impl ServiceState {
                 Some(if self.config.failback || replaces_backup { first } else { active })
             }
             None if is_takeover => {
-                // Without a successor, closing the connections of a busy backend would gain nothing.
-                let overloaded = self
-                    .active_backend()
-                    .filter(|b| b.busy && b.admin == AdminState::Enabled && b.config.weight > 0);
-                candidates.filter(is_up).min_by_key(|b| (b.config.backup, b.busy)).or(overloaded)
+                // Without a successor, closing the connections of the failed backend would gain nothing.
+                let failed = self.active_backend().filter(|b| {
+                    self.is_down_but_keeps_connections(b)
+                        && b.admin == AdminState::Enabled
+                        && b.config.weight > 0
+                });
+                candidates.filter(is_up).min_by_key(|b| (b.config.backup, self.is_up_but_full(b))).or(failed)
             }
             // Wait for the first health check of the preferred backend. Otherwise the backend that
             // responds fastest would become active and remain active.

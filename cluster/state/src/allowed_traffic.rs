@@ -1,7 +1,7 @@
 //! Decides which traffic a backend may get. The planner, the proxy, the drain and the status all read
 //! this decision. `docs/operations.md` shows it as a table.
 
-use komainu_proto::domain::{AdminState, DeadBackend, Health, Protocol};
+use komainu_proto::domain::{AdminState, DeadBackend, Health, Protocol, Scheduler};
 
 use crate::model::{BackendState, ServiceState};
 
@@ -48,8 +48,7 @@ impl ServiceState {
         }
         let is_standby = self.is_active_backup() && backend.role.is_standby();
         let has_failed = self.health(backend) == Health::Down && !self.is_failing_open();
-        // The health checks set `busy` for a failed backend that keeps its connections.
-        if backend.gone || is_standby || (has_failed && !backend.busy) {
+        if backend.gone || is_standby || (has_failed && !self.is_down_but_keeps_connections(backend)) {
             return self.allowed_traffic_of_lost_backend();
         }
         if self.weight(backend) > 0 {
@@ -63,10 +62,35 @@ impl ServiceState {
         AllowedTraffic::ReturningClients
     }
 
+    /// Returns the name of each backend and its weight for new clients, after `change` is made to every backend.
+    pub fn new_client_weights_after(&self, change: impl Fn(&mut BackendState)) -> Vec<(String, u32)> {
+        let mut changed = self.clone();
+        changed.backends.iter_mut().filter(|backend| !backend.gone).for_each(change);
+        let mut weights = changed.new_client_weights();
+        if changed.is_active_backup() && weights.iter().all(|weight| *weight == 0) {
+            // The first backend that could get clients becomes the active one.
+            changed.config.scheduler = Scheduler::RoundRobin;
+            weights = changed.new_client_weights();
+            weights.iter_mut().filter(|weight| **weight > 0).skip(1).for_each(|weight| *weight = 0);
+        }
+        changed.configured_backends().map(|backend| backend.config.name.clone()).zip(weights).collect()
+    }
+
+    /// Returns whether a backend gets new clients now, and none does after `change` is made to every backend.
+    pub fn loses_last_backend(&self, change: impl Fn(&mut BackendState)) -> bool {
+        self.new_client_weights().iter().any(|weight| *weight > 0)
+            && self.new_client_weights_after(change).iter().all(|(_, weight)| *weight == 0)
+    }
+
+    fn new_client_weights(&self) -> Vec<u32> {
+        let gets_clients = |backend| self.allowed_traffic(backend) == AllowedTraffic::NewClients;
+        self.configured_backends().map(|b| if gets_clients(b) { b.config.weight } else { 0 }).collect()
+    }
+
     /// Returns whether the drain of a backend must wait for its sticky clients.
     pub fn drain_awaits_sticky_clients(&self, backend: &BackendState) -> bool {
         backend.admin == AdminState::Draining
-            && (self.config.has_persistence_table() || self.config.has_client_side_stickiness())
+            && self.config.remembers_clients()
             && self.allowed_traffic(backend).includes_returning_clients()
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use super::Certificate;
-use super::document::{diff_against_active_config, escape_control_chars};
+use super::comparison::escape_control_chars;
 use super::model::State;
 use super::saved::SavedState;
 use crate::outcome::DiffLine;
@@ -32,7 +32,7 @@ impl State {
     pub fn differences_to(&self, kept: &SavedState) -> Vec<DiffLine> {
         let (active, mut kept) = (self.to_saved_state(), kept.clone());
         kept.restrict_access(&active);
-        let mut lines = diff_against_active_config(self, &kept.document_with_admin_states());
+        let mut lines = self.diff_for_replication(&kept.document_with_admin_states());
         let sides = [&active, &kept];
         // The configuration does not list the backends that come from DNS.
         compare(&mut lines, sides, |state| {

@@ -1,30 +1,25 @@
-//! Activates a whole configuration and computes the differences from the previous configuration.
-//! Groups, services and backends keep their state if they are in both.
+//! Activates a whole configuration. Groups, services and backends keep their state if they are also in
+//! the previous one.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use komainu_proto::diagnostics::EventData;
-use komainu_proto::diff_display::DiffDisplay;
 use komainu_proto::domain::{
-    self, AdminState, Backend, BackendId, Document, Group, GroupId, Health, Http, Ports, Protocol, Service,
-    ServiceId,
+    AdminState, Backend, BackendId, Document, GroupId, Health, Ports, Protocol, Service, ServiceId,
 };
-use komainu_proto::keys::FieldPath;
-use komainu_proto::{backend_keys, group_keys, health_keys, http_keys, service_keys};
 
 use super::change::Command;
 use super::events::{EventKind, truncate_reason};
 use super::limits::{MAX_HISTORY_REVISIONS, MAX_HISTORY_SERVICES_AND_BACKENDS};
 use super::model::{BackendState, GroupState, IdCounters, ReservedAddress, Revision, ServiceState, State};
-use super::renamed_groups::{group_addresses, renamed_groups};
+use super::renamed_groups::renamed_groups;
 use super::slow_start::rescale_backend_weights;
 use super::validate::{ValidationContext, validate};
 use crate::backend_role::BackendRole;
-use crate::outcome::{CommandOutcome, ConfigDiff, ConfigProblem, DiffLine, Rejection};
+use crate::outcome::{CommandOutcome, ConfigDiff, ConfigProblem, Rejection};
 use crate::pool_records::DnsWithdrawal;
 
 /// The number of slots in the data path's lease table. A group's slot is its ID modulo this number.
@@ -38,7 +33,7 @@ impl State {
     /// Returns the validation errors.
     pub fn check_document(&self, document: &Document) -> Result<ConfigDiff, Vec<ConfigProblem>> {
         let warnings = validate(document, &ValidationContext::from_state(self))?;
-        Ok(ConfigDiff { lines: diff_against_active_config(self, document), warnings })
+        Ok(ConfigDiff { lines: self.diff_to(document), warnings })
     }
 
     /// Returns the service of a full configuration that would continue each active service, by the active name.
@@ -62,7 +57,7 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let warnings =
             validate(document, &ValidationContext::from_state(self)).map_err(Rejection::Invalid)?;
-        let lines = diff_against_active_config(self, document);
+        let lines = self.diff_for_replication(document);
         if lines.is_empty() {
             return Ok(CommandOutcome { warnings, ..self.build_command_outcome(false) });
         }
@@ -344,22 +339,7 @@ pub(super) fn reconcile_backends(service: &mut ServiceState, config: &Service, i
             });
         let mut backend = match at {
             Some(at) => old.remove(at),
-            None => BackendState {
-                id: next_backend_id(ids),
-                config: wanted.clone(),
-                admin: AdminState::Enabled,
-                drain: None,
-                health: Health::Unknown,
-                busy: false,
-                reason: String::new(),
-                health_since_ms: 0,
-                base_weight: 0,
-                gone: false,
-                slow_start: None,
-                role: BackendRole::Standby,
-                discovery: None,
-                deployment: None,
-            },
+            None => BackendState::new(next_backend_id(ids), wanted.clone()),
         };
         if backend.gone || at.is_none() {
             (backend.admin, backend.drain) =
@@ -409,231 +389,4 @@ pub(super) fn next_service_id(ids: &mut IdCounters) -> ServiceId {
 fn next_backend_id(ids: &mut IdCounters) -> BackendId {
     ids.backend = ids.backend.checked_add(1).expect("a cluster should never allocate 2^32 backend IDs");
     BackendId(ids.backend)
-}
-
-/// Returns the differences between the active full configuration and `document`, including
-/// the administrative states that `document` sets explicitly.
-pub(super) fn diff_against_active_config(state: &State, document: &Document) -> Vec<DiffLine> {
-    let mut out = DiffBuilder(Vec::new());
-    let old = state.to_document(state.service_configs(true, |_| true));
-    let old_groups: BTreeMap<&str, &Group> = old.groups.iter().map(|g| (g.name.as_str(), g)).collect();
-    for group in &document.groups {
-        let path = FieldPath::of("group").named(&group.name);
-        match old_groups.get(group.name.as_str()) {
-            None => out.add_line(path, None, Some(group_summary(group))),
-            Some(old) => diff_group(&mut out, &path, old, group),
-        }
-    }
-    for group in old.groups.iter().filter(|o| document.groups.iter().all(|g| g.name != o.name)) {
-        out.add_line(FieldPath::of("group").named(&group.name), Some(group_summary(group)), None);
-    }
-    let old_services: BTreeMap<&str, &Service> = old.services.iter().map(|s| (s.name.as_str(), s)).collect();
-    for service in &document.services {
-        let path = FieldPath::of("service").named(&service.name);
-        match old_services.get(service.name.as_str()) {
-            None => {
-                out.add_line(path.clone(), None, Some(service_summary(service)));
-                for backend in &service.backends {
-                    out.add_line(
-                        path.key("backend").named(&backend.name),
-                        None,
-                        Some(backend_summary(backend)),
-                    );
-                }
-            }
-            // Most services are unchanged, and comparing them is much cheaper than formatting their
-            // keys.
-            Some(old) if **old == *service => {}
-            Some(old) => diff_service(&mut out, &path, old, service),
-        }
-    }
-    let new_names: BTreeSet<&str> = document.services.iter().map(|s| s.name.as_str()).collect();
-    for service in old.services.iter().filter(|s| !new_names.contains(s.name.as_str())) {
-        out.add_line(FieldPath::of("service").named(&service.name), Some(service_summary(service)), None);
-    }
-    let order = |d: &Document| -> Vec<String> {
-        d.groups.iter().map(|g| &g.name).chain(d.services.iter().map(|s| &s.name)).cloned().collect()
-    };
-    if out.0.is_empty() && order(&old) != order(document) {
-        out.add_line(FieldPath::of("order"), Some(order(&old).join(", ")), Some(order(document).join(", ")));
-    }
-    out.0
-}
-
-struct DiffBuilder(Vec<DiffLine>);
-
-impl DiffBuilder {
-    fn add_line(&mut self, path: FieldPath, from: Option<String>, to: Option<String>) {
-        self.0.push(DiffLine { path, from, to });
-    }
-
-    fn compare_field(&mut self, path: &FieldPath, field: &str, from: impl Display, to: impl Display) {
-        let (from, to) = (from.to_string(), to.to_string());
-        if from != to {
-            self.add_line(
-                path.key(field),
-                Some(escape_control_chars(&from)),
-                Some(escape_control_chars(&to)),
-            );
-        }
-    }
-
-    /// Adds a diff line if the value of a configuration key has changed. The comparison uses the
-    /// actual values, not their displayed form. For a long text, the diff displays only the length.
-    fn add_line_if_value_changed<T: DiffDisplay + PartialEq>(
-        &mut self,
-        path: &FieldPath,
-        key: &str,
-        from: &T,
-        to: &T,
-    ) {
-        if from == to {
-            return;
-        }
-        let (from, mut to) =
-            (escape_control_chars(&from.to_diff_text()), escape_control_chars(&to.to_diff_text()));
-        if from == to {
-            to += " (changed)";
-        }
-        self.add_line(path.key(key), Some(from), Some(to));
-    }
-}
-
-/// Escapes control characters, so that a value cannot span or forge lines of a diff.
-pub(super) fn escape_control_chars(text: &str) -> String {
-    let shown =
-        text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() });
-    shown.collect()
-}
-
-/// Adds a diff line for each key of a configuration table whose old and new values differ.
-macro_rules! diff_keys {
-    (
-        { $out:ident, $path:expr, $old:expr, $new:expr }
-        $($(#[$meta:meta])* $key:ident $(in $least:literal..=$most:literal)?: $type:ty $(= $default:expr)?;)*
-    ) => {{
-        let (path, old, new): (&FieldPath, _, _) = ($path, $old, $new);
-        $($out.add_line_if_value_changed(path, stringify!($key), &old.$key, &new.$key);)*
-    }};
-}
-
-fn diff_group(out: &mut DiffBuilder, path: &FieldPath, old: &Group, new: &Group) {
-    out.add_line_if_value_changed(path, "vips", &old.vips, &new.vips);
-    group_keys!(diff_keys { out, path, old, new });
-    out.compare_field(path, "track", tracked_check_names(old), tracked_check_names(new));
-    for tracked in &new.track {
-        let name = tracked.effective_name();
-        let Some(before) = old.tracked_check_named(&name) else { continue };
-        let path = path.key("track").named(&name);
-        out.add_line_if_value_changed(&path, "name", &before.name, &tracked.name);
-        out.add_line_if_value_changed(&path, "address", &before.address, &tracked.address);
-        diff_health_check(out, &path, &before.check, &tracked.check);
-    }
-}
-
-fn diff_health_check(
-    out: &mut DiffBuilder,
-    path: &FieldPath,
-    old: &domain::HealthCheck,
-    new: &domain::HealthCheck,
-) {
-    out.compare_field(path, "type", old.kind, new.kind);
-    out.add_line_if_value_changed(path, "port", &old.port, &new.port);
-    let statuses = |h: &domain::HealthCheck| format!("{}-{}", h.expect_status.0, h.expect_status.1);
-    out.compare_field(path, "expect_status", statuses(old), statuses(new));
-    health_keys!(diff_keys { out, path, old, new });
-}
-
-fn diff_service(out: &mut DiffBuilder, path: &FieldPath, old: &Service, new: &Service) {
-    out.compare_field(path, "group", &old.group, &new.group);
-    out.compare_field(path, "vip", old.vip, new.vip);
-    out.compare_field(path, "port", old.ports(), new.ports());
-    out.compare_field(path, "protocol", old.protocol, new.protocol);
-    out.compare_field(path, "mode", old.mode, new.mode);
-    out.compare_field(path, "scheduler", old.scheduler, new.scheduler);
-    service_keys!(diff_keys { out, path, old, new });
-    diff_health_check(out, &path.key("health"), &old.health, &new.health);
-    let defaults = Http::default();
-    let (a, b) = (old.http.as_ref().unwrap_or(&defaults), new.http.as_ref().unwrap_or(&defaults));
-    http_keys!(diff_keys { out, &path.key(new.mode.proxy_table()), a, b });
-    let old_backends: BTreeMap<&str, &Backend> = old.backends.iter().map(|b| (b.name.as_str(), b)).collect();
-    let lines_before = out.0.len();
-    for backend in &new.backends {
-        let path = path.key("backend").named(&backend.name);
-        match old_backends.get(backend.name.as_str()) {
-            None => out.add_line(path, None, Some(backend_summary(backend))),
-            Some(old) => {
-                out.compare_field(&path, "address", old.address, backend.address);
-                out.compare_field(
-                    &path,
-                    "port",
-                    format_optional_port(old.port),
-                    format_optional_port(backend.port),
-                );
-                backend_keys!(diff_keys { out, &path, old, backend });
-                if let Some(admin) = backend.admin {
-                    out.compare_field(&path, "admin", old.admin.unwrap_or(AdminState::Enabled), admin);
-                }
-            }
-        }
-    }
-    let new_names: BTreeSet<&str> = new.backends.iter().map(|b| b.name.as_str()).collect();
-    for backend in old.backends.iter().filter(|b| !new_names.contains(b.name.as_str())) {
-        out.add_line(path.key("backend").named(&backend.name), Some(backend_summary(backend)), None);
-    }
-    let names = |s: &Service| join_with_commas(s.backends.iter().map(|b| b.name.clone()));
-    if out.0.len() == lines_before {
-        out.compare_field(path, "backends", names(old), names(new));
-    }
-}
-
-fn group_summary(group: &Group) -> String {
-    let mut summary = join_with_commas(group_addresses(group));
-    if let Some(manager) = &group.managed_by {
-        summary += &format!("; managed by {manager}");
-    }
-    if group.local {
-        summary += "; local";
-    }
-    if !group.local_ports.is_empty() {
-        summary += &format!("; local ports {}", group.local_ports.to_diff_text());
-    }
-    if !group.track.is_empty() {
-        summary += &format!("; tracks {}", tracked_check_names(group));
-    }
-    summary
-}
-
-fn tracked_check_names(group: &Group) -> String {
-    match group.track.is_empty() {
-        true => "none".to_owned(),
-        // The brackets distinguish a check that is named "none" from an empty list.
-        false => {
-            format!("[{}]", join_with_commas(group.track.iter().map(domain::TrackedCheck::effective_name)))
-        }
-    }
-}
-
-fn service_summary(s: &Service) -> String {
-    let endpoints = join_with_commas(
-        s.addresses().iter().map(|vip| format!("{}/{}", s.endpoint_for_vip(*vip), s.protocol)),
-    );
-    let plural = if s.backends.len() == 1 { "" } else { "s" };
-    let pool = s.backend_dns.as_ref().map(|name| format!(" and those of {name}")).unwrap_or_default();
-    format!("{endpoints}, {}, {}, {} backend{plural}{pool}", s.mode, s.scheduler, s.backends.len())
-}
-
-fn backend_summary(b: &Backend) -> String {
-    let backup = if b.backup { ", backup" } else { "" };
-    let endpoints =
-        join_with_commas(b.all_addresses().iter().map(|address| b.endpoint_for_address(*address)));
-    format!("{endpoints}, weight {}{backup}", b.weight)
-}
-
-fn format_optional_port(port: u16) -> String {
-    if port == 0 { "none".to_owned() } else { port.to_string() }
-}
-
-fn join_with_commas<T: Display>(items: impl Iterator<Item = T>) -> String {
-    items.map(|i| i.to_string()).collect::<Vec<_>>().join(", ")
 }

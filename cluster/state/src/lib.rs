@@ -11,7 +11,7 @@
 //! otherwise. A backup backend has weight 0 while any other backend is eligible, and a backend in
 //! [`SlowStart`] has a fraction of its weight. A checked backend starts as `unknown`, so it gets no
 //! flows before its first health result. An unchecked backend (`type = "none"`) is always `up`. A
-//! [busy](BackendState::busy) backend has weight 0 while another backend has capacity.
+//! [busy](ServiceState::is_overloaded) backend has weight 0 while another backend has capacity.
 //! [`ServiceState::allowed_traffic`] says what a backend with weight 0 still gets.
 //!
 //! A service is *settled* when all of its flows were assigned under the current weights. The first
@@ -46,11 +46,13 @@ pub mod atomic_file;
 mod author;
 mod backend_positions;
 mod backend_role;
+mod busy;
 mod certificate;
 mod certificates;
 mod change;
 mod client_block;
 mod client_blocks;
+mod comparison;
 mod cutover;
 mod deployment;
 mod deployment_step;
@@ -120,6 +122,7 @@ pub use certificates::{MAX_CERTIFICATES, MAX_ENCRYPTED_CERTIFICATE_LEN};
 pub use change::{Change, Command, HealthUpdate, MAX_COMMAND_LEN};
 pub use client_block::ClientBlock;
 pub use client_blocks::{BLOCK_DURATION_RANGE_MS, MAX_CLIENT_BLOCKS};
+pub use comparison::{ChangedKey, ConfigItem, Difference, compare_documents};
 pub use cutover::{Cutover, CutoverStep, FormerHolder};
 pub use deployment_step::{DeploymentStep, DeploymentTarget, MinAvailable, Verification, VerificationResult};
 pub use events::{

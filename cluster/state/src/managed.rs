@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use super::apply::unknown_name_error;
 use super::change::Command;
-use super::document::diff_against_active_config;
 use super::events::EventKind;
 use super::model::{GroupState, ServiceState, State};
 use super::renamed_groups::renamed_groups;
@@ -248,7 +247,7 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let full = self.full_document_after(change)?;
         validate(&full, &ValidationContext::from_state(self)).map_err(Rejection::Invalid)?;
-        let lines = diff_against_active_config(self, &full);
+        let lines = self.diff_for_replication(&full);
         if lines.is_empty() {
             return Ok(self.build_command_outcome(false));
         }

@@ -275,9 +275,8 @@ pub struct BackendState {
     pub drain: Option<Drain>,
     /// The health state. It is ignored if the service has no health check.
     pub health: Health,
-    /// Whether the backend keeps its open connections although it should get no new ones. It is `up`
-    /// if it says that it is full. It is `down` if it seems overloaded, or if its host responds under
-    /// the rule `keep_if_reachable`. [`ServiceState::is_overloaded`] tells these cases apart.
+    /// The stored flag for a backend that keeps its open connections although it should get no new ones. Its
+    /// meaning depends on the health, so read it through the methods in `busy.rs`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub busy: bool,
     /// A description of the last check result. It is empty before the first result.
@@ -563,6 +562,26 @@ impl GroupState {
 }
 
 impl BackendState {
+    /// Creates an enabled backend that has no check result yet.
+    pub fn new(id: BackendId, config: domain::Backend) -> BackendState {
+        BackendState {
+            id,
+            config,
+            admin: AdminState::Enabled,
+            drain: None,
+            health: Health::Unknown,
+            busy: false,
+            reason: String::new(),
+            health_since_ms: 0,
+            base_weight: 0,
+            gone: false,
+            slow_start: None,
+            role: BackendRole::Standby,
+            discovery: None,
+            deployment: None,
+        }
+    }
+
     /// Returns the subject (`service/backend`) for the backend's health events. If the backend has
     /// several addresses, the subject also names the address.
     pub fn health_event_subject(&self, service: &str) -> String {
@@ -608,13 +627,6 @@ impl ServiceState {
                 }
             };
         if takes_flows { self.slow_start_weight(backend) } else { 0 }
-    }
-
-    /// Returns whether a backend has no capacity for more connections, which users know as *busy*.
-    pub fn is_overloaded(&self, backend: &BackendState) -> bool {
-        backend.busy
-            && (backend.health != Health::Down
-                || self.config.dead_backend_rule(&backend.config) != domain::DeadBackend::KeepIfReachable)
     }
 
     /// Returns whether a busy backend leaves new flows to a backend that has capacity. A backup

@@ -72,8 +72,52 @@ fn config_diff_has_a_line_for_every_changed_field() {
     for (i, edit) in edits.iter().enumerate() {
         let mut d = three_backend_document();
         edit(&mut d);
-        assert!(!super::super::document::diff_against_active_config(&m.state, &d).is_empty(), "edit {i}");
+        assert!(!m.state.diff_for_replication(&d).is_empty(), "edit {i}");
     }
+}
+
+#[test]
+fn preview_follows_renames_but_the_replicated_result_does_not() {
+    let mut m = TestStateMachine::with_backends_up();
+    let mut d = three_backend_document();
+    d.groups[0].name = "front".into();
+    let service = &mut d.services[0];
+    service.group = "front".into();
+    service.internal_name = Some(std::mem::replace(&mut service.name, "shop".into()));
+    service.health.rise = 5;
+    let backend = &mut service.backends[0];
+    backend.internal_name = Some(std::mem::replace(&mut backend.name, "app1".into()));
+    backend.weight = 5;
+    assert_eq!(
+        diff_lines(&m, &d),
+        [
+            "~ group \"front\".name: web -> front",
+            "~ service \"shop\".name: web -> shop",
+            "~ service \"shop\".group: web -> front",
+            "~ service \"shop\".health.rise: 2 -> 5",
+            "~ service \"shop\".backend \"app1\".name: be1 -> app1",
+            "~ service \"shop\".backend \"app1\".weight: 1 -> 5",
+        ]
+    );
+    // Every release stores these lines.
+    let stored = m.apply_document(d).diff.lines;
+    let signs: String = stored.iter().map(|line| line.to_string().remove(0)).collect();
+    assert_eq!(signs, "+-++++-");
+}
+
+#[test]
+fn service_that_shares_persistence_with_a_renamed_service_is_unchanged() {
+    let mut old = three_backend_document();
+    old.services
+        .push(Service { persistence_with: Some("web".into()), ..test_service("two", "web", 100, 443) });
+    let mut new = old.clone();
+    new.services[0].name = "shop".into();
+    new.services[1].persistence_with = Some("shop".into());
+    let differences = compare_documents(&old, &new);
+    assert!(
+        matches!(&differences[..], [Difference::Changed(changed)] if changed.key == "name"),
+        "{differences:?}"
+    );
 }
 
 #[test]
