@@ -417,7 +417,7 @@ pub fn to_toml(document: &Document) -> String {
 pub fn group_table(group: &Group) -> Table {
     let mut table = to_toml_table(&Group { track: Vec::new(), ..group.clone() });
     if !group.track.is_empty() {
-        let checks: Vec<Table> = group.track.iter().map(tracked_check_to_toml_table).collect();
+        let checks: Vec<Table> = group.track.iter().map(tracked_check_table).collect();
         table.insert("track".to_owned(), checks.into());
     }
     table
@@ -425,7 +425,7 @@ pub fn group_table(group: &Group) -> Table {
 
 /// Returns the table of a tracked check. It omits the keys that have their default values, so that
 /// a check fits on one line.
-fn tracked_check_to_toml_table(tracked: &TrackedCheck) -> Table {
+pub fn tracked_check_table(tracked: &TrackedCheck) -> Table {
     let mut table = Table::new();
     table.extend(tracked.name.as_deref().map(|name| ("name".to_owned(), Value::from(name))));
     table.insert("type".to_owned(), tracked.check.kind.as_str().into());
@@ -452,20 +452,22 @@ pub fn service_table(service: &Service) -> Table {
     let mut health = self::to_toml_table(&service.health);
     rename_key(&mut health, "kind", "type");
     table.insert("health".to_owned(), health.into());
-    let backends = service.backends.iter().map(|backend| {
-        let mut table = self::to_toml_table(backend);
-        if backend.port == 0 {
-            table.remove("port");
-        }
-        if !backend.addresses.is_empty() && backend.address_in_family_of(service.vip) == Some(backend.address)
-        {
-            table.remove("address");
-        }
-        Value::from(table)
-    });
-    let backends: Vec<Value> = backends.collect();
+    let backends: Vec<Table> =
+        service.backends.iter().map(|backend| backend_table(service, backend)).collect();
     if !backends.is_empty() {
         table.insert("backend".to_owned(), backends.into());
+    }
+    table
+}
+
+/// Returns the `[[service.backend]]` table of a backend of `service`.
+pub fn backend_table(service: &Service, backend: &Backend) -> Table {
+    let mut table = to_toml_table(backend);
+    if backend.port == 0 {
+        table.remove("port");
+    }
+    if !backend.addresses.is_empty() && backend.address_in_family_of(service.vip) == Some(backend.address) {
+        table.remove("address");
     }
     table
 }

@@ -7,7 +7,7 @@ use komainu_proto::domain::Document;
 use komainu_proto::keys::ValueKind;
 use toml::{Table, Value};
 
-pub use crate::document::{group_table, service_table};
+pub use crate::document::{backend_table, group_table, service_table, tracked_check_table};
 use crate::{ConfigError, document};
 
 /// Parses a configuration that consists of one `[[group]]` or `[[service]]`, as `key` says.

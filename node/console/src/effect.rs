@@ -384,10 +384,16 @@ impl ActionEffect {
         state: &State,
         now: &ServiceStatus,
         backend: &str,
-        change: impl FnOnce(&mut BackendState),
+        change: impl Fn(&mut BackendState),
     ) -> ActionEffect {
         let Some(service) = state.service_named(&now.name) else { return ActionEffect::default() };
-        let (before, after) = (backend_traffic_shares(now), shares_after(service, backend, change));
+        let change_selected = |state: &mut BackendState| {
+            if state.config.name == backend {
+                change(state);
+            }
+        };
+        let before = backend_traffic_shares(now);
+        let after = shares_after(service, change_selected);
         let rows = now.backends.iter().zip(&before).map(|(b, now)| {
             let then = after.iter().find(|(name, _)| *name == b.name);
             let then = then.map_or_else(|| "removed".to_owned(), |(_, share)| format_percent(*share));
@@ -395,7 +401,7 @@ impl ActionEffect {
         });
         let rows: Vec<TrafficShare> = rows.collect();
         let mut warnings = Vec::new();
-        if before.iter().any(|share| *share > 0.0) && after.iter().all(|(_, share)| *share == 0.0) {
+        if service.loses_last_backend(change_selected) {
             warnings.push(format!(
                 "{} will accept no new connections, because no other backend is up and enabled.",
                 now.name

@@ -14,7 +14,8 @@ use komainu_admin::edit;
 use komainu_proto::admin::admin_server::Admin;
 use komainu_proto::admin::{EventsRequest, ExportRequest, ExportResponse, HistoryRequest};
 use komainu_proto::domain;
-use komainu_state::State as ClusterState;
+use komainu_state::{State as ClusterState, compare_documents};
+use komainu_view::change_summary::summarize;
 use similar::{ChangeTag, TextDiff};
 use tokio_stream::StreamExt;
 use tonic::Status;
@@ -146,10 +147,10 @@ pub(super) async fn show_revision(
         }
         Some(document)
     };
-    let changed = visible(before.unwrap_or(number.saturating_sub(1)))
-        .zip(visible(number))
-        .map(|(old, new)| edit::diff_documents(&old, &new));
-    let diff = changed.iter().flatten().take(MAX_DIFF_LINES).map(ToString::to_string).collect();
+    let old = visible(before.unwrap_or(number.saturating_sub(1)));
+    let new = visible(number);
+    let changed = old.as_ref().zip(new.as_ref()).map(|(old, new)| compare_documents(old, new));
+    let diff = changed.iter().flatten().take(MAX_DIFF_LINES).map(edit::format_difference).collect();
     let lines = diff_texts(old_text, new_text).await;
     let layout = site.page_layout(&visitor, "history").await;
     Ok(page::render_html_response(&RevisionPage {
@@ -175,8 +176,7 @@ pub(super) async fn list_revisions(
         revision: entry.revision,
         created_at: format_time_to_second(entry.at_unix_ms),
         author: entry.who,
-        summary: changes_in_revision(&state, entry.revision)
-            .map_or_else(|| entry.what.clone(), |changes| edit::summarize(&changes)),
+        summary: summarize_revision(&state, entry.revision).unwrap_or_else(|| entry.what.clone()),
         operation: entry.what,
     };
     // Comparing large configurations takes time, and must not block other pages.
@@ -185,13 +185,12 @@ pub(super) async fn list_revisions(
     Ok(entries.map_err(|error| Status::internal(error.to_string()))?)
 }
 
-/// Returns the changes of a revision, or `None` if the previous revision is no longer stored.
-fn changes_in_revision(state: &ClusterState, revision: u64) -> Option<Vec<edit::ConfigChange>> {
+/// Summarises the changes of a revision, or returns `None` if the previous revision is no longer stored.
+fn summarize_revision(state: &ClusterState, revision: u64) -> Option<String> {
     let new = &state.revision(revision)?.document;
-    Some(match revision {
-        0 | 1 => edit::diff_documents(&domain::Document::default(), new),
-        _ => edit::diff_documents(&state.revision_before(revision)?.document, new),
-    })
+    let empty = domain::Document::default();
+    let old = if revision <= 1 { &empty } else { &state.revision_before(revision)?.document };
+    Some(summarize(&compare_documents(old, new)))
 }
 
 /// Returns the diff between two texts, with context lines.
@@ -256,9 +255,7 @@ impl ConsoleState {
     ) -> Result<(u64, domain::Document), Status> {
         let export = self.export_config(visitor, revision).await?;
         let mut document = document_from_export(&export)?;
-        for backend in document.services.iter_mut().flat_map(|service| &mut service.backends) {
-            backend.admin = None;
-        }
+        document.clear_admin_states();
         Ok((export.revision, document))
     }
 }

@@ -1,7 +1,6 @@
 //! The backends' shares of the new clients. The cluster decides who gets them, and this module only divides.
 
 use komainu_proto::admin::ServiceStatus;
-use komainu_proto::domain::Scheduler;
 use komainu_state::{AllowedTraffic, BackendState, ServiceState};
 
 /// Returns each backend's share of the new connections, from 0 to 1.
@@ -12,26 +11,11 @@ pub(super) fn backend_traffic_shares(service: &ServiceStatus) -> Vec<f64> {
     to_shares(&weights.collect::<Vec<u32>>())
 }
 
-/// Returns the name and the share of each backend, after `change` is made to the backend `name`.
-pub(super) fn shares_after(
-    service: &ServiceState,
-    name: &str,
-    change: impl FnOnce(&mut BackendState),
-) -> Vec<(String, f64)> {
-    let mut then: ServiceState = service.clone();
-    then.backends.iter_mut().find(|backend| !backend.gone && backend.config.name == name).map(change);
-    let weights_of = |service: &ServiceState| -> Vec<u32> {
-        let gets_clients = |backend| service.allowed_traffic(backend) == AllowedTraffic::NewClients;
-        service.configured_backends().map(|b| if gets_clients(b) { b.config.weight } else { 0 }).collect()
-    };
-    let mut weights: Vec<u32> = weights_of(&then);
-    if then.config.scheduler == Scheduler::ActiveBackup && weights.iter().all(|weight| *weight == 0) {
-        // The first backend that could get clients becomes the active one.
-        then.config.scheduler = Scheduler::RoundRobin;
-        weights = weights_of(&then);
-        weights.iter_mut().filter(|weight| **weight > 0).skip(1).for_each(|weight| *weight = 0);
-    }
-    then.configured_backends().map(|backend| backend.config.name.clone()).zip(to_shares(&weights)).collect()
+/// Returns the name and the share of each backend, after `change` is made to every backend.
+pub(super) fn shares_after(service: &ServiceState, change: impl Fn(&mut BackendState)) -> Vec<(String, f64)> {
+    let (names, weights): (Vec<String>, Vec<u32>) =
+        service.new_client_weights_after(change).into_iter().unzip();
+    names.into_iter().zip(to_shares(&weights)).collect()
 }
 
 fn to_shares(weights: &[u32]) -> Vec<f64> {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use komainu_proto::admin::{
     Backend, BackendAddRequest, BackendRemoveRequest, BackendSetAdminRequest, BackendSetWeightRequest,
-    BackendStatus, ChangeResponse, StatusResponse,
+    ChangeResponse, StatusResponse,
 };
-use komainu_proto::domain::{self, AdminState, Health};
+use komainu_proto::domain::{self, AdminState};
 use komainu_state::Change;
 use komainu_system::saturating_millis;
 use komainu_view::json;
@@ -21,6 +21,7 @@ use super::deployment;
 use super::document;
 use super::drain::{find_selected_backends, wait_for_drain};
 use super::edit::{self, BackendEdit};
+use super::last_backend::last_backend_warnings;
 use super::output::Output;
 use super::status;
 use super::version_compatibility;
@@ -85,7 +86,8 @@ pub async fn run_backend_command(
                 let state = status::fetch_cluster_status(client).await?;
                 let selector = BackendSelector::OneBackend(backend.clone());
                 let open: u64 = find_selected_backends(&state, &selector).iter().map(|(_, b)| b.flows).sum();
-                let mut warnings = last_backend_warnings(&state, &selector);
+                let export = document::fetch_config_export(client, None).await?;
+                let mut warnings = last_backend_warnings(&state, &export, &selector);
                 if open > 0 {
                     warnings.push(format!(
                         "{backend} has {}, which will be closed; run `komainu backend drain {backend} --wait` first to let them finish",
@@ -241,33 +243,9 @@ async fn confirm_if_last_backend(
     if !confirm::should_prompt(yes) {
         return Ok(());
     }
-    confirm::prompt_if_warnings(
-        output,
-        &last_backend_warnings(&status::fetch_cluster_status(client).await?, selector),
-    )
-}
-
-/// Returns a warning for each service that would accept no new connections without the selected
-/// backends.
-fn last_backend_warnings(state: &StatusResponse, selector: &BackendSelector) -> Vec<String> {
-    let is_available = |b: &&BackendStatus| {
-        // A backup or a standby gets no clients yet, but it would take over.
-        let can_take_over =
-            b.admin == AdminState::Enabled.to_wire() && b.weight > 0 && b.health != Health::Down.to_wire();
-        b.allowed_traffic == komainu_state::AllowedTraffic::NewClients.as_str() || can_take_over
-    };
-    let idle = state.services.iter().filter(|service| {
-        let (selected, others): (Vec<_>, Vec<_>) =
-            service.backends.iter().filter(is_available).partition(|b| selector.matches(&service.name, b));
-        !selected.is_empty() && others.is_empty() && service.maintenance.is_none()
-    });
-    idle.map(|s| {
-        format!(
-            "service {} will accept no new connections, because it has no other available backend",
-            s.name
-        )
-    })
-    .collect()
+    let state = status::fetch_cluster_status(client).await?;
+    let export = document::fetch_config_export(client, None).await?;
+    confirm::prompt_if_warnings(output, &last_backend_warnings(&state, &export, selector))
 }
 
 fn list_backends(output: &Output, state: StatusResponse, only: Option<String>) -> Result<(), CliError> {

@@ -3,10 +3,12 @@
 //! The daemon stores whole configurations. The changes are computed here, from the exports of
 //! consecutive revisions.
 
-use komainu_admin::edit::{self, ChangeKind, ConfigChange, ConfigObject};
+use komainu_admin::edit::{format_difference, format_values};
 use komainu_admin::name_hint::unknown_name_message;
 use komainu_proto::admin::{HistoryEntry, HistoryRequest};
 use komainu_proto::domain::Document;
+use komainu_state::{ConfigItem, Difference, compare_documents};
+use komainu_view::change_summary::summarize;
 use komainu_view::json::{self, MessageJson};
 use komainu_view::render::clock;
 use komainu_view::render::table::Table;
@@ -71,8 +73,7 @@ async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntr
         };
         let previous = revision_before(entries, entry.revision);
         let old = fetch_revision_if_available(client, previous).await?;
-        summaries
-            .push(old.as_ref().zip(new).map(|(old, new)| edit::summarize(&edit::diff_documents(old, &new))));
+        summaries.push(old.as_ref().zip(new).map(|(old, new)| summarize(&compare_documents(old, &new))));
         cached = Some((previous, old));
     }
 
@@ -105,13 +106,14 @@ async fn show_revision(
     previous: u64,
 ) -> Result<(), CliError> {
     let revision = entry.revision;
-    let (_, new) = document::fetch_config_revision(client, Some(revision)).await?;
+    let (_, mut new) = document::fetch_config_revision(client, Some(revision)).await?;
+    new.clear_admin_states();
     let old = fetch_revision_if_available(client, previous).await?;
-    let changes = old.map(|old| edit::diff_documents(&old, &new));
+    let changes = old.as_ref().map(|old| compare_documents(old, &new));
     let value = RevisionJson {
         entry: json::to_cli_json(entry),
-        summary: changes.as_deref().map(edit::summarize),
-        changes: changes.as_ref().map(|changes| changes.iter().map(config_change_to_json).collect()),
+        summary: changes.as_deref().map(summarize),
+        changes: changes.as_ref().map(|changes| changes.iter().map(difference_to_json).collect()),
     };
     output.print_json_or_text(&value, || {
         let body: String = match changes.as_deref() {
@@ -119,8 +121,8 @@ async fn show_revision(
                 "The changes are {NO_PREVIOUS_REVISION_TEXT}. `komainu export --revision {revision}` prints the \
                  whole configuration.\n"
             ),
-            Some([]) => format!("{}\n", edit::summarize(&[])),
-            Some(changes) => changes.iter().map(|change| format!("{change}\n")).collect(),
+            Some([]) => format!("{}\n", summarize(&[])),
+            Some(changes) => changes.iter().map(|change| format_difference(change) + "\n").collect(),
         };
         let time = clock::format_local_and_utc(entry.at_unix_ms);
         format!("revision {revision}: {} by {} at {time}\n{body}", entry.what, entry.who)
@@ -133,27 +135,30 @@ async fn fetch_revision_if_available(client: &Client, revision: u64) -> Result<O
     if revision == 0 {
         return Ok(Some(Document::default()));
     }
-    match document::fetch_config_if_decodable(client, Some(revision)).await {
-        Err(CliError::NotFound(_)) => Ok(None),
-        result => result,
-    }
+    let mut document = match document::fetch_config_if_decodable(client, Some(revision)).await {
+        Err(CliError::NotFound(_)) => None,
+        result => result?,
+    };
+    // The export of the active revision has the administrative states, which are no change.
+    document.iter_mut().for_each(Document::clear_admin_states);
+    Ok(document)
 }
 
-fn config_change_to_json(change: &ConfigChange) -> serde_json::Value {
-    let (group, backend) = match &change.object {
-        ConfigObject::Group(name) => (Some(name), None),
-        ConfigObject::Backend { name, .. } => (None, Some(name)),
-        ConfigObject::Service(_) | ConfigObject::ListOrder => (None, None),
+fn difference_to_json(difference: &Difference<'_>) -> serde_json::Value {
+    let (group, service, backend) = match difference.item() {
+        ConfigItem::Group(group) | ConfigItem::TrackedCheck(group, _) => (Some(&group.name), None, None),
+        ConfigItem::Service(service) => (None, Some(&service.name), None),
+        ConfigItem::Backend(service, backend) => (None, Some(&service.name), Some(&backend.name)),
+        ConfigItem::Order(_) => (None, None, None),
     };
-    let (kind, key, from, to) = match &change.kind {
-        ChangeKind::Added => ("added", None, None, None),
-        ChangeKind::Removed => ("removed", None, None, None),
-        ChangeKind::KeyChanged { key, old_value: from, new_value: to } => {
-            ("changed", Some(key), Some(from), Some(to))
+    let (kind, key, [from, to]) = match difference {
+        Difference::Added(_) => ("added", None, [None, None]),
+        Difference::Removed(_) => ("removed", None, [None, None]),
+        Difference::Changed(changed) => {
+            ("changed", Some(changed.full_key()), format_values(changed).map(Some))
         }
     };
     serde_json::json!({
-        "kind": kind, "group": group, "service": change.object.service(), "backend": backend,
-        "key": key, "from": from, "to": to
+        "kind": kind, "group": group, "service": service, "backend": backend, "key": key, "from": from, "to": to
     })
 }

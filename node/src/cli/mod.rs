@@ -63,6 +63,7 @@ pub mod help;
 pub mod history;
 pub mod http_certificate;
 pub mod import;
+mod last_backend;
 pub mod local;
 mod login;
 pub mod machine;

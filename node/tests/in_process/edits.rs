@@ -18,6 +18,7 @@ fn set_and_unset_change_only_the_named_keys() {
 
     site.run("lb1", 0, set);
     let changed = config_revision(site);
+    site.run("lb1", 0, "backend disable talk/be1 --yes");
     let shown = site.run("lb1", 0, &format!("history {changed}"));
     assert_contains(&shown, &["~ service \"web\".health.expect_status: [200, 399] -> [200, 204]"]);
     let changes = site.json("lb1", &format!("history {changed}"))["changes"].clone();
@@ -25,6 +26,7 @@ fn set_and_unset_change_only_the_named_keys() {
     assert_eq!(keys, ["deny", "health.expect_status"]);
     assert_eq!(site.json("lb1", "history")[0]["summary"], "changed service web (deny, health.expect_status)");
 
+    site.run("lb1", 0, "backend enable talk/be1");
     site.run("lb1", 0, "service unset web deny health.expect_status");
     assert_eq!(site.json("lb1", "export")["document"], before["document"]);
 }

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod build;
+pub mod change_summary;
 pub mod completion;
 pub mod failure_effect;
 pub mod health;

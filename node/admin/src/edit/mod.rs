@@ -9,11 +9,10 @@ mod describe;
 mod group;
 mod group_keys;
 mod key_edit;
-mod renames;
 mod service_keys;
 mod site_user;
 
-pub use changes::{ChangeKind, ConfigChange, ConfigObject, changed_services, diff_documents, summarize};
+pub use changes::{format_difference, format_values};
 pub use compact::{to_compact_toml, to_compact_toml_with_admin_states};
 pub use describe::{
     describe_access, describe_check, describe_dead_backend, describe_dead_backend_effect,
@@ -22,9 +21,8 @@ pub use describe::{
 pub use group::{add_group, check_preferred_node, managed_service_error};
 pub use group_keys::{edit_group, group_key_names};
 pub use key_edit::{EditError, KeyEdit};
-pub(crate) use renames::{find_renamed_services, with_old_name};
 pub use service_keys::{edit_service, service_key_names};
+pub use site_user::set_site_user;
 
 #[cfg(test)]
 mod tests;
-pub use site_user::set_site_user;

@@ -1,5 +1,7 @@
 use komainu_config::document;
 use komainu_proto::domain::{AdminState, CheckType, Document, Role};
+use komainu_state::compare_documents;
+use komainu_view::change_summary::summarize;
 
 use super::*;
 
@@ -55,7 +57,7 @@ fn edit_service_with_args(
 }
 
 fn document_diff_lines(old: &Document, new: &Document) -> Vec<String> {
-    diff_documents(old, new).iter().map(ToString::to_string).collect()
+    compare_documents(old, new).iter().map(format_difference).collect()
 }
 
 #[test]
@@ -92,7 +94,9 @@ fn administrative_states_are_exported_only_on_request_and_are_not_changes() {
     assert!(to_compact_toml(&drained).starts_with("# shop/be1 "));
     assert_eq!(parse(&to_compact_toml(&drained)), site);
     assert_eq!(parse(&to_compact_toml_with_admin_states(&drained)), drained);
-    assert_eq!(diff_documents(&site, &drained), []);
+    let mut revision = drained.clone();
+    revision.clear_admin_states();
+    assert!(compare_documents(&site, &revision).is_empty());
     assert_eq!(edit_service_with_args(&drained, "shop", &[]).unwrap(), site);
     let renamed = edit_service_with_args(&drained, "shop", &["name=store"]).unwrap();
     assert_eq!(renamed.services[0].backends[0].admin, Some(AdminState::Draining));
@@ -169,12 +173,11 @@ fn change_summary_names_services_and_keys_and_has_a_bounded_length() {
         edit_service_with_args(&site, "shop", &["health.path=/fail", "http.hosts=a.example.com"]).unwrap();
     new.services[0].backends.pop();
     new.services.pop();
-    let found = diff_documents(&site, &new);
+    let found = compare_documents(&site, &new);
     assert_eq!(
         summarize(&found),
         "changed service shop (health.path, http.hosts); removed backend shop/be.2; removed service dns"
     );
-    assert_eq!(changed_services(&found), ["shop"]);
 
     let mut many = site.clone();
     many.services.extend((0..100).map(|n| {
@@ -182,12 +185,12 @@ fn change_summary_names_services_and_keys_and_has_a_bounded_length() {
         service.name = format!("s{n}");
         service
     }));
-    let summary = summarize(&diff_documents(&site, &many));
+    let summary = summarize(&compare_documents(&site, &many));
     assert_eq!(summary, "added service s0; added service s1; added service s2; and 97 more");
 
     let mut reordered = site.clone();
     reordered.services.reverse();
-    assert_eq!(summarize(&diff_documents(&site, &reordered)), "changed order (services)");
+    assert_eq!(summarize(&compare_documents(&site, &reordered)), "changed order (services)");
 }
 
 #[test]
@@ -216,6 +219,29 @@ fn diff_names_the_changed_keys_of_a_tcp_mode_service() {
     .unwrap();
     let new = edit_service_with_args(&old, "shop", &["tcp.retries=2"]).unwrap();
     assert_eq!(document_diff_lines(&old, &new), [r#"~ service "shop".tcp.retries: 1 -> 2"#]);
+}
+
+#[test]
+fn diff_has_the_values_of_lists_and_of_keys_that_a_file_omits_or_moves() {
+    let site = parse(SAMPLE_CLUSTER_CONFIG_TOML);
+    let edit = |old, arguments: &[&str]| edit_service_with_args(old, "shop", arguments).unwrap();
+    let tcp = edit(&site, &["mode=tcp", "http", "tcp.retries=1"]);
+    let lines = document_diff_lines(&site, &tcp);
+    assert!(lines.contains(&r#"~ service "shop".tcp.tls: true -> not set"#.to_owned()), "{lines:?}");
+
+    let mut new = site.clone();
+    let shop = &mut new.services[0];
+    shop.vip = "2001:db8::100".parse().unwrap();
+    shop.vips = vec![shop.vip];
+    shop.backends.reverse();
+    assert_eq!(
+        document_diff_lines(&site, &new),
+        [
+            r#"~ service "shop".vip: "192.0.2.100" -> "2001:db8::100""#,
+            r#"~ service "shop".vips: not set -> ["2001:db8::100"]"#,
+            r#"~ service "shop".backends: ["be1", "be.2"] -> ["be.2", "be1"]"#,
+        ]
+    );
 }
 
 #[test]
@@ -256,7 +282,9 @@ track = [{ type = "redis", port = 6379, password = "first" }]
 "#;
     let read = |text: &str| document::parse("services.toml", text).unwrap().document;
     assert_eq!(to_compact_toml(&read(text)), text);
-    let changes = diff_documents(&read(text), &read(&text.replace("first", "second")));
+    let old = read(text);
+    let new = read(&text.replace("first", "second"));
+    let changes = compare_documents(&old, &new);
     assert_eq!(summarize(&changes), "changed group cache (track.redis/6379.password)");
-    assert!(!changes[0].to_string().contains("first"), "{changes:?}");
+    assert!(!format_difference(&changes[0]).contains("first"), "{changes:?}");
 }

@@ -24,7 +24,7 @@ use super::dns_names::{self, Placeholders};
 use super::validation::{self, ClusterFacts, InvalidConfig};
 use super::{
     access_control_warnings, address_in_use, disruption, drains, older_clients, placement, proxy_reload,
-    renames, size_limits,
+    size_limits,
 };
 use crate::api::context::Context;
 use crate::api::status::verdict::pending_verdict;
@@ -218,9 +218,10 @@ async fn review_and_commit(
         info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, revision = outcome.revision, "{what}");
     }
     let is_next_revision = outcome.changed && outcome.revision == before.revision + 1;
-    let applied = document.as_ref().filter(|_| is_next_revision);
-    if let Some(lines) = applied.and_then(|document| renames::diff_with_renames(&before, document)) {
-        outcome.diff.lines = lines;
+    // The state machine reports a rename as a removal and an addition.
+    let may_rename = outcome.diff.lines.iter().any(|line| line.to.is_none());
+    if let Some(document) = document.as_ref().filter(|_| is_next_revision && may_rename) {
+        outcome.diff.lines = before.diff_to(document);
     }
     context.wait_until_applied(outcome.index).await;
     if let Some(document) = document.filter(|_| caller.role == UserRole::Admin) {
@@ -266,8 +267,7 @@ async fn dry_run(
     let AuthorizedChange { state, document, .. } = authorized;
     let mut diff = ConfigDiff::default();
     if let Some(document) = &document {
-        let lines = state.check_document(document).map_err(errors::invalid_config)?.lines;
-        diff.lines = renames::diff_with_renames(&state, document).unwrap_or(lines);
+        diff.lines = state.check_document(document).map_err(errors::invalid_config)?.lines;
         warnings.extend(no_backend::no_backend_warnings_for_config(document, &state));
     }
     if caller.role == UserRole::Viewer {

@@ -12,7 +12,7 @@
 //! | All steps in order | [`changes`], and [`managed`] for the services of managers |
 //! | Authorise | `authorization`, `exposure`, `dns_names`, `mixed_releases` |
 //! | Validate | `older_clients`, `validation`, `size_limits`, `address_in_use`, `separate_subnets` |
-//! | Preview | `disruption`, `proxy_reload`, `access_control_warnings`, `renames` |
+//! | Preview | `disruption`, `proxy_reload`, `access_control_warnings` |
 //! | Try | `check_trial` |
 
 mod access_control_warnings;
@@ -30,7 +30,6 @@ mod moved_clients;
 mod older_clients;
 mod placement;
 mod proxy_reload;
-mod renames;
 pub(super) mod separate_subnets;
 pub(crate) mod sites;
 mod size_limits;
