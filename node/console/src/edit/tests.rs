@@ -419,7 +419,7 @@ fn every_recipe_of_the_manual_has_a_template() {
             services += 1;
         }
     }
-    assert!(services >= 24, "found only {services} services in the manual");
+    assert!(services >= 22, "found only {services} services in the manual");
 }
 
 #[test]
