@@ -7,12 +7,10 @@
 //! | [`metrics`] | The endpoints `/metrics`, `/healthz` and `/readyz`. |
 //! | [`alerts`], [`alerting`] | Alert messages and their delivery, and the task that sends them. |
 //! | [`observer`], [`verdict`] | What clients get before and after a change, and the verdict on the change. |
-//! | [`record`], [`series`] | The history on disk: events and outages, and traffic. |
-//! | `retention` | Which files of the history have expired, even if the clock is wrong. |
 //! | [`authority`] | The cluster's own CA for node and user certificates. |
 //! | [`invitation`] | Join codes, which add a node or replace a dead one. |
 //! | [`backup`] | Backup content and its encrypted file. |
-//! | [`edit`] | The export without defaults, differences between revisions, and edits of single keys. |
+//! | [`edit`] | The export without defaults, the changed values of a revision, and edits of single keys. |
 //! | [`export_notes`] | What an export leaves out. |
 //! | [`login_settings`] | The encrypted settings of OpenID Connect, LDAP and second factors. |
 //! | [`shared_console`] | The login sessions and the certificate that all web consoles share. |
@@ -33,10 +31,7 @@ pub mod login_settings;
 pub mod metrics;
 pub mod name_hint;
 pub mod observer;
-pub mod record;
-mod retention;
 pub mod secret_rotation;
-pub mod series;
 pub mod shared_console;
 pub mod verdict;
 

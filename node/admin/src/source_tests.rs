@@ -42,9 +42,16 @@ fn constructs(code: &str, variant: &str) -> bool {
 #[test]
 fn every_warning_code_has_a_producer() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let files = ["cluster/driver/src", "cluster/protocol/src", "cluster/state/src", "node", "proto/src"]
-        .into_iter()
-        .flat_map(|dir| product_code(&root.join(dir)));
+    let files = [
+        "cluster/driver/src",
+        "cluster/networks/src",
+        "cluster/protocol/src",
+        "cluster/state/src",
+        "node",
+        "proto/src",
+    ]
+    .into_iter()
+    .flat_map(|dir| product_code(&root.join(dir)));
     let code: String = files.map(|(_, code)| code).collect();
     let mut missing = Vec::new();
     for (file, codes) in [("warning.rs", Warning::CODES), ("change.rs", ChangeWarning::CODES)] {
@@ -150,6 +157,11 @@ fn no_modules_of_this_crate_import_each_other() {
 #[test]
 fn no_modules_of_the_console_import_each_other() {
     assert_no_import_cycle("../console/src", ("edit", "page"));
+}
+
+#[test]
+fn no_modules_of_the_history_import_each_other() {
+    assert_no_import_cycle("../history/src", ("report", "record"));
 }
 
 /// `known_import` shows that the imports were found.

@@ -2,7 +2,7 @@
 
 use askama::Template;
 use komainu_admin::api::{Context, secrets};
-use komainu_admin::series::layout::DAY_MS;
+use komainu_history::DAY_MS;
 use komainu_proto::domain::{Role, UserRole};
 use komainu_state::State;
 use komainu_state::time::unix_time_ms;

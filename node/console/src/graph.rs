@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::ops::Range;
 
 use askama::Template;
-use komainu_admin::series::layout::{DAY_MS, MINUTE_MS};
+use komainu_history::{DAY_MS, MINUTE_MS};
 use komainu_proto::admin::{TimelineEntry, TrafficInterval};
 use komainu_view::timeline::TimelineKind;
 use komainu_view::traffic::format_response_time;

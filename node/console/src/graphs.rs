@@ -6,7 +6,7 @@ use std::time::Duration;
 use askama::Template;
 use axum::extract::State;
 use axum::response::Response;
-use komainu_admin::series::layout::{DAY_MS, HOUR_MS, MINUTE_MS};
+use komainu_history::{DAY_MS, HOUR_MS, MINUTE_MS};
 use komainu_proto::admin::ReportResponse;
 use komainu_proto::domain::Mode;
 use komainu_state::State as ClusterState;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_admin::identity::Caller;
-use komainu_admin::series::layout::{MINUTE_MS, SAMPLE_INTERVAL_MS, round_down};
+use komainu_history::{MINUTE_MS, SAMPLE_INTERVAL_MS, round_down};
 use komainu_proto::admin::admin_server::Admin;
 use komainu_proto::admin::{ReportRequest, ReportResponse, TrafficInterval};
 use komainu_proto::domain::UserRole;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use komainu_admin::api::errors;
-use komainu_admin::series::layout::{DAY_MS, HOUR_MS, MINUTE_MS, RETENTION_MS};
+use komainu_history::{DAY_MS, HOUR_MS, MINUTE_MS, RETENTION_MS};
 use komainu_proto::admin::ReportRequest;
 use komainu_view::render::clock;
 use tonic::Status;

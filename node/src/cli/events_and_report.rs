@@ -1,6 +1,6 @@
 //! `komainu events` and `komainu report`.
 
-use komainu_admin::series::report::MAX_INTERVALS;
+use komainu_history::MAX_INTERVALS;
 use komainu_proto::admin::{Event, EventsRequest, ReportRequest};
 use komainu_view::json;
 use komainu_view::render::{clock, report as text, report_csv};

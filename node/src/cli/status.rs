@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use komainu_admin::name_hint::unknown_name_message;
-use komainu_admin::series::layout::{MINUTE_MS, SAMPLE_INTERVAL_MS, round_down};
 use komainu_config::NodeConfig;
 use komainu_config::redaction::redact;
+use komainu_history::{MINUTE_MS, SAMPLE_INTERVAL_MS, round_down};
 use komainu_proto::admin::{
     ExportRequest, FlowsRequest, Mode, ReportRequest, Service, ServiceReport, ServiceStatus, StatusRequest,
     StatusResponse, TraceRequest, VersionRequest,

@@ -43,7 +43,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use komainu_admin::alerts;
-use komainu_admin::record;
 use komainu_config::NodeConfig;
 use komainu_console as console;
 use komainu_packet::lane::DataPathKind;
@@ -234,7 +233,7 @@ fn abort_on_panic() {
             tracing::error!("a console request panicked: {panic}");
             return;
         }
-        if thread.name() == Some(record::THREAD_NAME) {
+        if thread.name() == Some(komainu_history::THREAD_NAME) {
             tracing::error!("events and traffic history are no longer recorded because of a panic: {panic}");
             return;
         }

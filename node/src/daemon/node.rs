@@ -8,13 +8,13 @@ use komainu_admin::api::{self, Context, Listeners, NodeQueryHandler};
 use komainu_admin::authority::replacement::AuthorityPaths;
 use komainu_admin::invitation::{Invitations, JoinService};
 use komainu_admin::metrics;
-use komainu_admin::record::HistoryStore;
 use komainu_admin::secret_rotation::Participant;
 use komainu_cluster::ClusterNodeSettings;
 use komainu_cluster::own_ports::ListenerConnectionFilter;
 use komainu_cluster::store;
 use komainu_config::NodeConfig;
 use komainu_console::Console;
+use komainu_history::HistoryStore;
 use komainu_packet::lane::kernel::DataPathChoice;
 use komainu_packet::lane::{self, SharedPacketDataPath};
 use komainu_packet::time::BootTime;
@@ -231,7 +231,7 @@ impl Node {
             let _ = admin.await;
         }
         self.tasks.shutdown().await;
-        komainu_admin::api::status::traffic_recorder::record_final_sample(&self.context).await;
+        self.context.history().record_final_sample().await;
         let _ = tokio::task::spawn_blocking(move || history_store.close()).await;
         if let Some(balancer) = balancer {
             let _ = tokio::task::spawn_blocking(move || balancer.stop()).await;

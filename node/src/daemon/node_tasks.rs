@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use komainu_admin::alerting;
 use komainu_admin::api::Context;
-use komainu_admin::api::status::recorder;
 use komainu_cluster::ClusterHandle;
 use komainu_config::NodeConfig;
 use komainu_http::acme;
@@ -36,7 +35,7 @@ impl Tasks {
         tasks.add("the alerting task", alerting::run_alert_sender(context.clone()));
         let addresses = context.node_addresses.clone().refresh_periodically(cluster());
         tasks.add("the task that queries the addresses of the other nodes", addresses);
-        tasks.add_finite(recorder::run_recorder(context.clone()));
+        tasks.add_finite(context.history().record());
         let observed = context.balancer.as_deref().map(|balancer| Arc::new(balancer.into()));
         tasks.add_finite(context.change_observer.clone().run(cluster(), observed));
         tasks.add_finite(komainu_admin::verdict::run_judge(context.clone()));

@@ -28,7 +28,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use komainu_admin::api::{Context, Listeners, NodeQueryHandler, ServeError, answer_query};
 use komainu_admin::invitation::Invitations;
-use komainu_admin::record::HistoryStore;
+use komainu_history::HistoryStore;
 
 /// How long a test waits for a condition to become true.
 pub const CONDITION_TIMEOUT: Duration = Duration::from_secs(30);

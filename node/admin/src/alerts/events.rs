@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use komainu_history::health_change;
 use komainu_proto::diagnostics::legacy::PROXY_SUBJECT_PREFIX;
 use komainu_proto::diagnostics::{EventData, Warning};
 use komainu_proto::domain::{AdminState, Health};
@@ -11,7 +12,6 @@ use komainu_state::{Event, State};
 use komainu_view::render::time::format_duration;
 
 use super::alert::{Alert, AlertKind};
-use crate::record::line;
 
 /// A filter that suppresses alerts for certain nodes and backends. It is derived from the cluster
 /// state. It identifies nodes by name and backends as `service/backend`.
@@ -54,7 +54,7 @@ impl AlertEventFilter {
     }
 
     fn should_alert_on(&self, event: &Event) -> bool {
-        line::health_change(event).is_none()
+        health_change(event).is_none()
             || !self.muted_backends_and_nodes.contains(node_or_backend_name(&event.subject))
     }
 }

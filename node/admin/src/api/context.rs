@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use komainu_cluster::{ClusterHandle, ClusterView};
+use komainu_history::HistoryStore;
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_proto::cluster::{node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::Warning;
@@ -19,7 +20,6 @@ use super::manager_contacts::ManagerContacts;
 use crate::alerts::AlertSenderHandles;
 use crate::invitation::Invitations;
 use crate::observer::ChangeObserver;
-use crate::record::HistoryStore;
 use crate::secret_rotation::Participant;
 use crate::shared_console::SharedConsole;
 

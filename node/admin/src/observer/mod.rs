@@ -14,6 +14,7 @@ use komainu_cluster::ClusterHandle;
 use komainu_diagnosis::traffic::Traffic;
 use komainu_diagnosis::verdict::{new_failures, visitors_of_removed_sites};
 use komainu_health::probe::{NetworkProber, Outcome};
+use komainu_history::Outage;
 use komainu_proto::admin::{ChangeVerdict, ClientTraffic};
 use komainu_proto::cluster::{ChangeObservation, NewOutage, ServiceObservation, TrackedCheckAnswer};
 use komainu_proto::diagnostics::Warning;
@@ -24,7 +25,6 @@ use komainu_system::{lock, saturating_millis};
 use tokio::task::JoinSet;
 
 pub use self::sources::ObservedSources;
-use crate::record::outages::Outage;
 
 /// The interval between two readings, and the length of a stored period.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);

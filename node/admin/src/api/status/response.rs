@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use komainu_cluster::node_names::node_name;
 use komainu_cluster::{ClusterView, MemberView, QuorumKind};
+use komainu_history::{OutageSummary, TrafficTotals};
 use komainu_http::acme::order_schedule;
 use komainu_http::proxy::{PROXY_PSEUDO_BACKEND_ID, certificate};
 use komainu_packet::engine::Port;
@@ -35,8 +36,6 @@ use crate::api::context::Context;
 use crate::api::manager_status;
 use crate::api::query::query_node;
 use crate::api::service_maintenance;
-use crate::record::OutageSummary;
-use crate::record::line::TrafficTotals;
 
 /// How long the `Status` call waits when it collects another node's counters or this node's
 /// warnings.

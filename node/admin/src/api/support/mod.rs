@@ -25,7 +25,7 @@ use self::node::NodeSections;
 pub(super) use self::node::describe_local_node;
 use self::redaction::Redactor;
 use super::context::Context;
-use super::status::{failures, report, response};
+use super::status::{failures, response};
 use super::{password_masking, token_masking};
 
 /// The number of recent client failures in the file.
@@ -46,9 +46,10 @@ pub(super) async fn collect(context: &Context) -> Result<SupportFileResponse, St
         queries.spawn(node::query_sections(context.clone(), member.node.clone()));
     }
     let recent = FailuresRequest { limit: Some(MAX_FAILURES), ..FailuresRequest::default() };
+    let history = context.history();
     let (status, events, failures, mut nodes) = tokio::join!(
         response::build_status(context, false),
-        report::recent_events(context),
+        history.recent_events(),
         failures::list(context, recent),
         queries.join_all(),
     );

@@ -12,8 +12,8 @@ use komainu_proto::admin;
 use komainu_proto::cluster::{
     AnnounceAnswer, AnnounceQuery, BackendCounters, CountersAnswer, FlowEntry, FlowFollower, FlowsAnswer,
     FlowsQuery, GroupLease, Neighbour, NeighboursAnswer, NeighboursQuery, NodeAnswer, NodeQuery,
-    NoticesAnswer, RecordAnswer, RecordQuery, ReturningBackendsAnswer, ServiceAnswer, TraceAnswer,
-    TraceQuery, TrackedCheckAnswer, node_answer::Answer, node_query::Query,
+    NoticesAnswer, ReturningBackendsAnswer, ServiceAnswer, TraceAnswer, TraceQuery, TrackedCheckAnswer,
+    node_answer::Answer, node_query::Query,
 };
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
@@ -31,10 +31,8 @@ use crate::api::downgrade;
 use crate::api::query::MAX_FLOWS;
 use crate::api::review::{check_trial, separate_subnets};
 use crate::api::status::{failures, proxy_sessions, requests};
-use crate::api::status::{node, report, traffic_exchange, warnings};
+use crate::api::status::{node, report, warnings};
 use crate::api::support;
-use crate::record::HistoryChunk;
-use crate::record::line::HistoryLine;
 
 /// Handles the queries that other nodes send to this node.
 #[derive(Default)]
@@ -90,10 +88,8 @@ pub fn answer_query(context: &Context, query: Query) -> Answer {
             Answer::Notices(NoticesAnswer { notices, warnings, peer_warnings })
         }
         (Query::Details(_), _) => Answer::Details(node::local_node_details(context).encode_to_vec()),
-        (Query::Record(query), _) => read_history(context, query),
-        (Query::Outages(_), _) => Answer::Outages(
-            context.history_store.own_observations().iter().map(HistoryLine::to_text).collect(),
-        ),
+        (Query::Record(query), _) => context.history().read_lines(query),
+        (Query::Outages(_), _) => context.history().list_own_observations(),
         (Query::Networks(_), balancer) => {
             Answer::Networks(balancer.map(|b| b.connectivity.report()).unwrap_or_default())
         }
@@ -137,12 +133,8 @@ pub fn answer_query(context: &Context, query: Query) -> Answer {
             crate::api::clients::persistence_of_balancer(balancer, &query)
                 .map_or_else(|| refuse("the data path does not respond"), Answer::ClientPersistence)
         }
-        (Query::SeriesInventory(query), Some(_)) => {
-            wait_for(traffic_exchange::list_blocks(context.clone(), query))
-        }
-        (Query::SeriesBlocks(query), Some(_)) => {
-            wait_for(traffic_exchange::read_blocks(context.clone(), query))
-        }
+        (Query::SeriesInventory(query), Some(_)) => wait_for(context.history().list_blocks(query)),
+        (Query::SeriesBlocks(query), Some(_)) => wait_for(context.history().read_blocks(query)),
         (Query::Report(request), Some(_)) => wait_for(report_for_witness(context.clone(), request)),
         (Query::Counters(_), Some(balancer)) => Answer::Counters(read_counters(context, balancer)),
         (Query::Failures(request), Some(balancer)) => failures::of_balancer(balancer, &request)
@@ -210,19 +202,6 @@ fn encode_warnings_for_peers(view: &ClusterView, warnings: &[Warning]) -> (Vec<a
     let warnings: Vec<admin::Warning> = warnings.iter().map(Warning::to_wire).collect();
     let sentences = view.state.alerts.clone().unwrap_or_default().reported.legacy_alert_texts(&warnings);
     (warnings, sentences)
-}
-
-fn read_history(context: &Context, RecordQuery { since_ms, until_ms }: RecordQuery) -> Answer {
-    let Some(HistoryChunk { json_lines: mut text, complete_until_unix_ms: until_ms }) =
-        context.history_store.read(since_ms, until_ms)
-    else {
-        return refuse("failed to read the node's history from disk");
-    };
-    let current_slot = context.history_store.current_time_slot();
-    if (since_ms..until_ms).contains(&current_slot.at_ms) {
-        text += &HistoryLine::Slot(current_slot).to_text();
-    }
-    Answer::Record(RecordAnswer { lines: text.into_bytes(), until_ms })
 }
 
 fn read_counters(context: &Context, balancer: &Balancer) -> CountersAnswer {

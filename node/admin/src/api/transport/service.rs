@@ -7,6 +7,7 @@ use std::time::Duration;
 use komainu_cluster::node_names::{former_member_name, node_name};
 use komainu_cluster::{ClusterView, ProposeError};
 use komainu_config::node::is_node_name;
+use komainu_history::event_to_wire;
 use komainu_proto::admin::admin_server::Admin;
 use komainu_proto::admin::*;
 use komainu_proto::domain::{self, NodeId, UserRole};
@@ -53,7 +54,6 @@ use crate::api::users;
 use crate::audit::AUDIT_LOG_TARGET;
 use crate::identity::{self, Caller};
 use crate::invitation::{self, CreatedJoinCode};
-use crate::record::line;
 
 /// The number of events that are queued for one client. When the queue is full the sender waits,
 /// and later catches up from the replicated events.
@@ -1007,7 +1007,7 @@ impl Admin for AdminService {
             events.retain(|event| event.index > after && (!follow || event.index <= from));
             past = Some(events);
         } else if !follow && after == 0 {
-            past = Some(report::recent_events(&self.context).await);
+            past = Some(self.context.history().recent_events().await);
         }
         let (events, stream) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (context, stop) = (self.context.clone(), self.shutdown_signal_receiver.clone());
@@ -1059,7 +1059,7 @@ async fn send_events(
         // One Raft log entry can produce several events. They all appear in the replicated state at
         // once, so the client never gets an incomplete set.
         for event in state.events.iter().filter(|event| event.index > after) {
-            if to.send(Ok(line::event_to_wire(event))).await.is_err() {
+            if to.send(Ok(event_to_wire(event))).await.is_err() {
                 return;
             }
         }

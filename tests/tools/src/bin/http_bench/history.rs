@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
-use komainu_admin::series::layout::{BACKENDS, BlockKey, SERVICES, Table};
-use komainu_admin::series::row::{self, Row, Rows};
-use komainu_admin::series::store::SeriesStore;
+use komainu_history::series::layout::{BACKENDS, BlockKey, SERVICES, Table};
+use komainu_history::series::row::{self, Row, Rows};
+use komainu_history::series::store::SeriesStore;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};

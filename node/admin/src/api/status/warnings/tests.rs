@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use komainu_cluster::{ClusterNodeSettings, PairSettings, PeerQueryHandler, QuorumKind};
 use komainu_config::document;
+use komainu_history::HistoryStore;
 use komainu_proto::cluster::{NodeAnswer, NoticesAnswer};
 use komainu_proto::diagnostics::testing::assert_raised_and_cleared;
 use komainu_proto::domain::{AdminState, BackendId, Health, NodeId};
@@ -21,7 +22,6 @@ use prost::Message as _;
 
 use super::*;
 use crate::invitation::Invitations;
-use crate::record::HistoryStore;
 use crate::secret_rotation::Participant;
 
 const GROUP_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\nsnat = [\"192.0.2.101\"]\n";

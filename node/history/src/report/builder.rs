@@ -10,10 +10,10 @@ use komainu_proto::domain::{Document, Health};
 use komainu_state::{AUTOMATIC_CHANGE_AUTHOR, Event, EventKind, State};
 use komainu_view::timeline::TimelineKind;
 
-use super::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot};
 use super::maintenance::MaintenancePeriods;
-use super::outages::{self, MAX_RETAINED_OUTAGES, Outage};
 use super::{availability, event_order};
+use crate::record::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot};
+use crate::record::outages::{self, MAX_RETAINED_OUTAGES, Outage};
 
 /// The maximum number of backends whose outages one report lists.
 const MAX_BACKENDS_WITH_OUTAGES: usize = 1000;

@@ -6,21 +6,21 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`handle`] | The thread that owns the store |
-//! | [`report`] | The figures of a period, as API messages |
-//! | [`sampler`] | The conversion of cumulative counters into rows |
-//! | [`exchange`] | The comparison of two stores |
-//! | [`rollup`] | New samples, and their sums in the coarser tables |
+//! | `handle` | The thread that owns the store |
+//! | `report` | The figures of a period, as API messages |
+//! | `sampler` | The conversion of cumulative counters into rows |
+//! | `exchange` | The comparison of two stores |
+//! | `rollup` | New samples, and their sums in the coarser tables |
 //! | [`store`] | The index of the blocks, and its limits |
 //! | [`layout`], [`row`], `segment` | The tables, and the formats of a block and of a file |
 
-pub mod exchange;
-pub mod handle;
+pub(crate) mod exchange;
+pub(crate) mod handle;
 pub mod layout;
-pub mod report;
-pub mod rollup;
+pub(crate) mod report;
+pub(crate) mod rollup;
 pub mod row;
-pub mod sampler;
+pub(crate) mod sampler;
 mod segment;
 pub mod store;
 

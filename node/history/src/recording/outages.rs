@@ -1,24 +1,20 @@
-//! Detects periods in which clients are not served, and collects the outages that the other nodes
-//! have detected.
+//! Detects periods in which clients are not served.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use komainu_cluster::ClusterView;
 use komainu_proto::admin::Warning;
-use komainu_proto::cluster::{OutagesQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::EventData;
 use komainu_proto::domain::Role;
-use komainu_runtime::peers::query_peers;
 use komainu_state::time::unix_time_ms;
 use komainu_state::{Event, State};
 use tokio::time::MissedTickBehavior;
 
 use super::pause_outages::{PauseDetector, Poll};
 use super::restart_outages::RestartDetector;
-use super::warnings;
-use crate::api::context::Context;
-use crate::record::line::{self, HistoryLine};
+use crate::handle::History;
+use crate::record::line::HistoryLine;
 use crate::record::outages::{MIN_OUTAGE_MS, Outage, POLL_INTERVAL};
 
 /// How long a poll waits for the conditions of this node. If the disk stalls for longer, the
@@ -36,8 +32,6 @@ const OUTAGE_CONFIRMATION_WINDOW_MS: u64 = 10_000;
 /// change can confirm an outage up to this long before the outage ends. An earlier owner change
 /// shows that the other nodes had a quorum.
 const MAX_CLOCK_SKEW_MS: u64 = 2_000;
-/// How long to wait for the outages of another node.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The evidence from which this node concludes that clients are not served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -171,20 +165,20 @@ fn outage_conditions(view: &ClusterView, conditions: Vec<Warning>) -> Vec<(Outag
 }
 
 /// Records the outages that this node observes. Never returns.
-pub(super) async fn record_outages(context: &Context) {
+pub(super) async fn record_outages(history: &History) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut tracker = OutageTracker::default();
     let mut pauses = PauseDetector::default();
-    let mut restarts = RestartDetector::load(&context.data_dir).await;
+    let mut restarts = RestartDetector::load(&history.data_dir).await;
     let (mut pending, mut about_node) = (None, Vec::new());
     loop {
         let on_change = |view: &ClusterView| pauses.record_ownership(Poll::from_view(view, unix_time_ms()));
         tokio::select! {
             _ = ticks.tick() => {}
-            () = restarts.follow_ownership_changes(&context.cluster, on_change) => {}
+            () = restarts.follow_ownership_changes(&history.cluster, on_change) => {}
         }
-        let view = context.cluster.current_cluster_view();
+        let view = history.cluster.current_cluster_view();
         let are_balancers_alive = view.members.iter().all(|m| m.alive || m.node.role != Role::Balancer);
         tracker.observe_leader(view.leader.is_some().then_some(view.term), are_balancers_alive);
         let now_ms = unix_time_ms();
@@ -192,36 +186,20 @@ pub(super) async fn record_outages(context: &Context) {
         to_save.extend(pauses.record_poll(Poll::from_view(&view, now_ms)));
         // At most one thread waits for a stalled disk.
         let collecting = pending.get_or_insert_with(|| {
-            let (context, view) = (context.clone(), view.clone());
-            tokio::task::spawn_blocking(move || context.node_conditions(&view))
+            let host = history.host.clone();
+            let view = view.clone();
+            tokio::task::spawn_blocking(move || host.node_warnings(&view))
         });
         if let Ok(collected) = tokio::time::timeout(CONDITIONS_TIMEOUT, collecting).await {
             (pending, about_node) = (None, collected.unwrap_or_default());
         }
-        let observed = outage_conditions(&view, warnings::with_cluster_conditions(&view, &about_node));
+        let observed = outage_conditions(&view, history.host.with_cluster_warnings(&view, &about_node));
         to_save.extend(tracker.update_from_warnings(observed, &view.state, now_ms));
         if !to_save.is_empty() {
-            context
-                .history_store
-                .queue_lines_for_writing(to_save.into_iter().map(HistoryLine::Outage).collect());
+            history.store.queue_lines_for_writing(to_save.into_iter().map(HistoryLine::Outage).collect());
         }
-        context.history_store.set_ongoing_outages(tracker.confirmed_outages());
+        history.store.set_ongoing_outages(tracker.confirmed_outages());
     }
-}
-
-/// Returns the outages and the stalls that this node and the other reachable nodes have observed.
-pub(super) async fn collect_cluster_observations(context: &Context) -> Vec<HistoryLine> {
-    let view = context.cluster.current_cluster_view();
-    let peers = view.members.iter().filter(|m| m.alive && m.raft_id.is_some() && m.node.id != view.node.id);
-    let peers: Vec<_> = peers.map(|peer| peer.node.id).collect();
-    let responses =
-        query_peers(&context.cluster, peers, Query::Outages(OutagesQuery {}), QUERY_TIMEOUT).await;
-    let texts = responses.iter().filter_map(|(_, response)| match response {
-        Answer::Outages(lines) => Some(lines),
-        _ => None,
-    });
-    let of_peers = texts.flat_map(|lines| line::parse_lines(lines));
-    of_peers.chain(context.history_store.own_observations()).collect()
 }
 
 #[cfg(test)]

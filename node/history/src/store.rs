@@ -13,12 +13,13 @@ use komainu_system::disk;
 use komainu_system::lock;
 use komainu_system::priority::lower_thread_priority;
 
-use super::files::DailyFiles;
-use super::line::{self, HistoryLine, TimeSlot, TrafficTotals};
-use super::outages::Outage;
-use super::presence::PresenceAccumulator;
-use super::recent::{OutageSummary, RecentHistory};
+use crate::record::files::DailyFiles;
+use crate::record::line::{self, HistoryLine, TimeSlot, TrafficTotals};
+use crate::record::outages::Outage;
+use crate::record::presence::PresenceAccumulator;
+use crate::record::recent::{OutageSummary, RecentHistory};
 use crate::series::handle::SeriesHandle;
+use crate::series::layout::DAY_MS;
 use crate::series::sampler::Sampler;
 
 /// The name of the history directory inside `data_dir`.
@@ -34,11 +35,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The soft limit in bytes for one read of the history. A read that exceeds the limit still
 /// finishes the current daily file. Even then, the result fits into one message between nodes.
 const MAX_CHUNK_BYTES: usize = 8 << 20;
-const DAY_MS: u64 = 86_400_000;
 
 /// A part of the history, as one read returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HistoryChunk {
+pub(crate) struct HistoryChunk {
     /// The JSON lines.
     pub json_lines: String,
     /// The end of the period that this read of the history covers completely, in Unix milliseconds.
@@ -65,7 +65,7 @@ pub struct HistoryStore {
     request_sender: SyncSender<HistoryThreadRequest>,
     recent_history: Arc<Mutex<RecentHistory>>,
     /// The traffic history.
-    pub series: SeriesHandle,
+    pub(crate) series: SeriesHandle,
     pub(crate) sampling: tokio::sync::Mutex<SamplingState>,
     /// Whether the traffic of an earlier release has been imported since the daemon started.
     pub(crate) is_import_done: tokio::sync::watch::Sender<bool>,
@@ -127,7 +127,7 @@ impl HistoryStore {
     }
 
     /// Returns the past and ongoing outages that this node has observed.
-    pub(crate) fn client_outages(&self) -> Vec<Outage> {
+    pub fn client_outages(&self) -> Vec<Outage> {
         let recent = lock_recent_history(&self.recent_history);
         recent.client_outages.iter().chain(&recent.ongoing_outages).cloned().collect()
     }
@@ -140,7 +140,7 @@ impl HistoryStore {
     }
 
     /// Returns the totals of the current five-minute time slot, which are not on disk yet.
-    pub fn current_time_slot(&self) -> TimeSlot {
+    pub(crate) fn current_time_slot(&self) -> TimeSlot {
         lock_recent_history(&self.recent_history).current_time_slot.clone()
     }
 
@@ -149,7 +149,7 @@ impl HistoryStore {
     /// in time.
     ///
     /// This blocks on the disk, so do not call it from an async task.
-    pub fn read(&self, since_ms: u64, until_ms: u64) -> Option<HistoryChunk> {
+    pub(crate) fn read(&self, since_ms: u64, until_ms: u64) -> Option<HistoryChunk> {
         let (reply, response) = sync_channel(1);
         self.request_sender.try_send(HistoryThreadRequest::Read { since_ms, until_ms, reply }).ok()?;
         response.recv_timeout(READ_TIMEOUT).ok()

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use komainu_state::{AUTOMATIC_CHANGE_AUTHOR, EventKind, State};
 
-use super::line::{self, HistoryLine, TimeSlot, TrafficTotals};
+use crate::record::line::{self, HistoryLine, TimeSlot, TrafficTotals};
 use crate::series::layout::{BlockKey, IMPORT_TABLE, IMPORTED_ORIGIN, JOURNAL, SERVICES};
 use crate::series::rollup;
 use crate::series::row::{Row, Rows};

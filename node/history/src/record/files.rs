@@ -11,27 +11,27 @@ use komainu_view::render::time;
 
 use super::line::{self, HistoryLine};
 use crate::retention::expired_periods;
+use crate::series::layout::DAY_MS;
 
 /// The number of days for which the history is kept.
 pub const RETENTION_DAYS: u64 = 14;
 /// The maximum size of one day's history file. A backend that flaps every second fills a third.
-pub(super) const MAX_DAILY_FILE_BYTES: u64 = 48 << 20;
+pub(crate) const MAX_DAILY_FILE_BYTES: u64 = 48 << 20;
 /// The maximum size of all files together. The oldest files are deleted first. The limit is small
 /// compared with the free space that the Raft store needs.
 const MAX_TOTAL_BYTES: u64 = 96 << 20;
-const DAY_MS: u64 = 86_400_000;
 const FILE_EXTENSION: &str = ".jsonl";
 
 /// The directory that holds the daily history files.
 #[derive(Debug)]
-pub(super) struct DailyFiles(PathBuf);
+pub(crate) struct DailyFiles(PathBuf);
 
 impl DailyFiles {
-    pub(super) fn new(directory: PathBuf) -> DailyFiles {
+    pub(crate) fn new(directory: PathBuf) -> DailyFiles {
         DailyFiles(directory)
     }
 
-    pub(super) fn directory(&self) -> &Path {
+    pub(crate) fn directory(&self) -> &Path {
         &self.0
     }
 
@@ -40,7 +40,7 @@ impl DailyFiles {
     ///
     /// # Errors
     /// Fails if the disk is full or the write is rejected.
-    pub(super) fn append_lines(&self, lines: &[HistoryLine]) -> io::Result<()> {
+    pub(crate) fn append_lines(&self, lines: &[HistoryLine]) -> io::Result<()> {
         let day = |line: &HistoryLine| line.timestamp_unix_ms() / DAY_MS;
         for same in lines.chunk_by(|a, b| day(a) == day(b)) {
             self.append_to_daily_file(
@@ -79,7 +79,7 @@ impl DailyFiles {
     }
 
     /// Deletes the expired files, and then the oldest ones until the total size limit is met.
-    pub(super) fn prune(&self, now_ms: u64) {
+    pub(crate) fn prune(&self, now_ms: u64) {
         let today = now_ms / DAY_MS;
         let files = self.list_files();
         let expired = expired_periods(&files.keys().copied().collect(), today, RETENTION_DAYS);
@@ -98,7 +98,7 @@ impl DailyFiles {
     /// Reads the history lines from `since_ms` to `until_ms` in their written order, one daily file
     /// at a time. If the text exceeds `max_bytes`, no further file is read. Returns the text and
     /// the end time of the period that it covers completely.
-    pub(super) fn read(&self, since_ms: u64, until_ms: u64, max_bytes: usize, now_ms: u64) -> (String, u64) {
+    pub(crate) fn read(&self, since_ms: u64, until_ms: u64, max_bytes: usize, now_ms: u64) -> (String, u64) {
         let mut found = String::new();
         let requested = since_ms / DAY_MS..=until_ms / DAY_MS;
         for day in retained_days(now_ms).filter(|day| requested.contains(day)) {
@@ -121,7 +121,7 @@ impl DailyFiles {
     }
 
     /// Returns the newest event in the history files that are not dated in the future.
-    pub(super) fn newest_event(&self, now_ms: u64) -> Option<komainu_state::Event> {
+    pub(crate) fn newest_event(&self, now_ms: u64) -> Option<komainu_state::Event> {
         self.list_files().range(..=*retained_days(now_ms).end()).rev().find_map(|(day, _)| {
             let bytes = fs::read(self.path_for_day(*day)).ok()?;
             let text = String::from_utf8_lossy(&bytes);
@@ -134,7 +134,7 @@ impl DailyFiles {
     }
 
     /// Passes the outages and the stalls of all days to `visit`, oldest first.
-    pub(super) fn for_each_outage_and_stall(&self, mut visit: impl FnMut(HistoryLine)) {
+    pub(crate) fn for_each_outage_and_stall(&self, mut visit: impl FnMut(HistoryLine)) {
         for day in self.list_files().into_keys() {
             let Ok(file) = fs::File::open(self.path_for_day(day)) else { continue };
             let lines = io::BufReader::new(file).split(b'\n').map_while(Result::ok);

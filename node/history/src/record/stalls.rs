@@ -6,7 +6,7 @@ use komainu_state::{AUTOMATIC_CHANGE_AUTHOR, Event, EventKind};
 use serde::{Deserialize, Serialize};
 
 /// The number of stalls that a node keeps in memory and reports to the other nodes. Its files have all of them.
-pub(super) const MAX_RETAINED_STALLS: usize = 500;
+pub(crate) const MAX_RETAINED_STALLS: usize = 500;
 
 /// A period in which a node's machine or daemon did not run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct Stall {
 }
 
 impl Stall {
-    pub(super) fn to_event(&self) -> Event {
+    pub(crate) fn to_event(&self) -> Event {
         let data = EventData::NodeStalled { duration_ms: self.duration_ms };
         Event::new(self.log_index, self.at_ms, AUTOMATIC_CHANGE_AUTHOR, EventKind::Member, &self.node, data)
     }

@@ -48,7 +48,7 @@ impl Outage {
     }
 
     /// Returns whether the outage concerns a service.
-    pub(super) fn affects_service(&self, service: &Service) -> bool {
+    pub(crate) fn affects_service(&self, service: &Service) -> bool {
         match self.code.as_str() {
             "group_without_owner"
             | "vip_link_down"
@@ -134,7 +134,7 @@ pub fn merge_outages_seen_by_nodes(mut observed: Vec<Outage>, events: &[&Event])
 
 /// Returns the start and end of each period in which a service was unreachable. The periods do not
 /// overlap. `outages` must be sorted by start time.
-pub(super) fn unreachable_periods(outages: &[Outage], service: &Service) -> Vec<(u64, u64)> {
+pub(crate) fn unreachable_periods(outages: &[Outage], service: &Service) -> Vec<(u64, u64)> {
     // A service that returns errors is reachable, and its errors are counted separately.
     let relevant = outages.iter().filter(|o| {
         Warning::effect_of_critical(&o.code) != ClientEffect::Errors && o.affects_service(service)

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use super::line::{self, HistoryLine, TimeSlot, TrafficTotals};
 use super::outages::{MAX_RETAINED_OUTAGES, Outage};
 use super::stalls::{MAX_RETAINED_STALLS, Stall};
+use crate::series::layout::DAY_MS;
 
-const HOUR_MS: u64 = 3_600_000;
-const DAY_MS: u64 = 24 * HOUR_MS;
 const SLOTS_PER_DAY: usize = (DAY_MS / line::TIME_SLOT_DURATION_MS) as usize;
 /// The maximum number of outages that are kept for one backend. This is enough to show that a
 /// backend is flapping.
@@ -25,24 +24,24 @@ pub struct OutageSummary {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RecentHistory {
+pub(crate) struct RecentHistory {
     /// The start and end of each outage, keyed by `service/backend`. An ongoing outage has no end.
     backend_outages: HashMap<String, VecDeque<(u64, Option<u64>)>>,
     /// The times of the last day's slots. Outages expire by the earliest, so a clock that jumps ahead removes none.
     slot_times_ms: VecDeque<u64>,
-    pub(super) current_time_slot: TimeSlot,
+    pub(crate) current_time_slot: TimeSlot,
     /// The traffic totals of the last hour, by service name.
-    pub(super) traffic_last_hour: Option<Arc<HashMap<String, TrafficTotals>>>,
+    pub(crate) traffic_last_hour: Option<Arc<HashMap<String, TrafficTotals>>>,
     /// The recorded periods in which clients were not served, from all days of the history.
-    pub(super) client_outages: VecDeque<Outage>,
+    pub(crate) client_outages: VecDeque<Outage>,
     /// The ongoing outages, during which clients are not served.
-    pub(super) ongoing_outages: Vec<Outage>,
+    pub(crate) ongoing_outages: Vec<Outage>,
     /// This node's newest stalls, from all days of the history.
-    pub(super) stalls: VecDeque<Stall>,
+    pub(crate) stalls: VecDeque<Stall>,
 }
 
 impl RecentHistory {
-    pub(super) fn add(&mut self, line: &HistoryLine) {
+    pub(crate) fn add(&mut self, line: &HistoryLine) {
         match line {
             HistoryLine::Slot(slot) => {
                 self.slot_times_ms.push_back(slot.at_ms);
@@ -97,7 +96,7 @@ impl RecentHistory {
 
     /// Returns the outages of the last 24 hours, keyed by `service/backend`. Backends that were
     /// never down have no entry.
-    pub(super) fn outages_last_day(&self, now_ms: u64) -> HashMap<String, OutageSummary> {
+    pub(crate) fn outages_last_day(&self, now_ms: u64) -> HashMap<String, OutageSummary> {
         let since = now_ms.saturating_sub(DAY_MS);
         let summarise = |outages: &VecDeque<(u64, Option<u64>)>| {
             let mut downs = OutageSummary::default();
@@ -116,6 +115,7 @@ mod tests {
     use komainu_state::{Event, EventKind};
 
     use super::*;
+    use crate::series::layout::HOUR_MS;
 
     #[test]
     fn outages_of_the_last_day_are_counted() {

@@ -1,4 +1,14 @@
-//! Passes new cluster events and stalls to the thread that writes the history files.
+//! The tasks that pass events, stalls and outages to the thread that writes the history files.
+//!
+//! | Module | Detects |
+//! |---|---|
+//! | `outages` | The outages that the warnings show |
+//! | `pause_outages` | The outages while this node was paused |
+//! | `restart_outages` | The outages while the daemon was not running |
+
+mod outages;
+mod pause_outages;
+mod restart_outages;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,10 +17,10 @@ use std::time::Duration;
 use komainu_state::Event;
 use komainu_system::saturating_millis;
 
-use super::{outages, traffic_exchange, traffic_recorder};
-use crate::api::context::Context;
+use crate::handle::History;
 use crate::record::line::HistoryLine;
 use crate::record::stalls::Stall;
+use crate::{copying, sampling};
 
 /// Events that did not fit into the queue are offered again after this time.
 const EVENT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -19,24 +29,26 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Events that arrive within this time are written in one batch.
 const EVENT_BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// Records events, traffic, outages and stalls until the cluster layer shuts down.
-pub async fn run_recorder(context: Context) {
-    tokio::select! {
-        () = record_events(&context) => {}
-        () = outages::record_outages(&context) => {}
-        () = record_stalls(&context) => {}
-        () = traffic_recorder::sample_periodically(&context), if context.balancer.is_some() => {}
-        () = traffic_exchange::maintain_history(&context), if context.balancer.is_some() => {}
+impl History {
+    /// Records events, traffic, outages and stalls until the cluster layer shuts down.
+    pub async fn record(self) {
+        tokio::select! {
+            () = record_events(&self) => {}
+            () = outages::record_outages(&self) => {}
+            () = record_stalls(&self) => {}
+            () = sampling::sample_periodically(&self), if self.is_balancer => {}
+            () = copying::maintain_history(&self), if self.is_balancer => {}
+        }
     }
 }
 
 /// Records this node's stalls, at most one per [`STALL_POLL_INTERVAL`]. Never returns.
-async fn record_stalls(context: &Context) {
-    let mut views = context.cluster.cluster_view_watch();
+async fn record_stalls(history: &History) {
+    let mut views = history.cluster.cluster_view_watch();
     loop {
         let before = views.borrow_and_update().clone();
         komainu_system::ticks::next_tick(STALL_POLL_INTERVAL).await;
-        let Some(recent) = context.cluster.take_recent_stall() else { continue };
+        let Some(recent) = history.cluster.take_recent_stall() else { continue };
         let duration_ms = saturating_millis(recent.duration);
         let stall = Stall {
             at_ms: recent.ended_at_unix_ms.saturating_sub(duration_ms),
@@ -44,20 +56,20 @@ async fn record_stalls(context: &Context) {
             node: before.node.name.clone(),
             log_index: before.state_or_copy().index,
         };
-        context.history_store.queue_lines_for_writing(vec![HistoryLine::Stall(stall)]);
+        history.store.queue_lines_for_writing(vec![HistoryLine::Stall(stall)]);
     }
 }
 
-async fn record_events(context: &Context) {
-    let record = context.history_store.clone();
+async fn record_events(history: &History) {
+    let record = history.store.clone();
     let newest = tokio::task::spawn_blocking(move || record.newest_event()).await;
     let mut last = newest.ok().flatten().map(|event| (event.index, event.wall_ms));
-    let mut views = context.cluster.cluster_view_watch();
+    let mut views = history.cluster.cluster_view_watch();
     loop {
         let state = views.borrow_and_update().state.clone();
         let new: Vec<HistoryLine> =
             new_events(&state.events, last).map(|event| HistoryLine::Event((**event).clone())).collect();
-        if !new.is_empty() && context.history_store.queue_lines_for_writing(new) {
+        if !new.is_empty() && history.store.queue_lines_for_writing(new) {
             last = state.events.back().map(|event| (event.index, event.wall_ms));
         }
         if let Ok(Err(_)) = tokio::time::timeout(EVENT_RETRY_INTERVAL, views.changed()).await {

@@ -9,8 +9,8 @@ use komainu_proto::admin::{ServiceReport, ServiceTraffic, TrafficInterval};
 use komainu_state::State;
 use komainu_view::traffic::to_service_traffic;
 
-use super::line::TIME_SLOT_DURATION_MS;
-use super::outages::{self, Outage};
+use crate::record::line::TIME_SLOT_DURATION_MS;
+use crate::record::outages::{self, Outage};
 
 /// Raises each unreachable time to that of the outages, and sorts the services with the most errors first.
 pub(super) fn complete_services(

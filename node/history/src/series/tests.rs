@@ -1,6 +1,5 @@
 //! Tests of the traffic history, from the counters to the report.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use komainu_proto::admin::{ReportRequest, ReportResponse};
@@ -13,10 +12,10 @@ use tempfile::TempDir;
 use super::layout::*;
 use super::rollup::{self, Sample};
 use super::row::{self, Row, Rows};
-use super::sampler::{Reading, Sampler};
+use super::sampler::{ClientResults, Reading, Sampler};
 use super::store::{DIRECTORY_NAME, MAX_TOTAL_BYTES, SeriesStore};
 use super::{exchange, report};
-use crate::record::archive;
+use crate::archive;
 
 /// 2026-01-01 00:00 UTC.
 const START_MS: u64 = 20_454 * DAY_MS;
@@ -269,8 +268,7 @@ fn take_sample(sampler: &mut Sampler, state: &State, own: CountersAnswer, peer: 
         now_ms: START_MS,
         elapsed_ms: SAMPLE_INTERVAL_MS,
         answers: &answers,
-        response_times: BTreeMap::new(),
-        outcomes: BTreeMap::new(),
+        clients: ClientResults::default(),
     };
     sampler.sample(reading).services["web"].clone()
 }
@@ -317,8 +315,10 @@ fn probe_that_finds_no_backend_is_no_failed_connection() {
             now_ms: START_MS,
             elapsed_ms: SAMPLE_INTERVAL_MS,
             answers: &[(NodeId(2), counters(&state, 0, probes))],
-            response_times: BTreeMap::new(),
-            outcomes: [("web".to_owned(), outcomes)].into(),
+            clients: ClientResults {
+                outcomes: [("web".to_owned(), outcomes)].into(),
+                ..ClientResults::default()
+            },
         };
         sampler.sample(reading).services["web"].failed_connections
     });
@@ -349,8 +349,7 @@ fn timeout_is_an_error_of_its_backend_and_counts_once_for_the_service() {
         now_ms: START_MS,
         elapsed_ms: SAMPLE_INTERVAL_MS,
         answers: &[(NodeId(1), own)],
-        response_times: BTreeMap::new(),
-        outcomes: BTreeMap::new(),
+        clients: ClientResults::default(),
     });
     assert_eq!([sample.services["web"].errors, sample.backends["web/be1"].errors], [4, 4]);
 }

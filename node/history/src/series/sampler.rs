@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use komainu_diagnosis::traffic::response_times::ResponseTimeHistogram;
-use komainu_http::proxy::PROXY_PSEUDO_BACKEND_ID;
-use komainu_http::proxy::response_times::ByBackend;
+use komainu_diagnosis::traffic::statistics::PROXY_PSEUDO_BACKEND_ID;
 use komainu_proto::admin::ClientTraffic;
 use komainu_proto::cluster::{BackendCounters, CountersAnswer};
 use komainu_proto::diagnostics::EventData;
@@ -31,9 +30,16 @@ pub struct Reading<'a> {
     pub elapsed_ms: u64,
     /// The counters of the balancers that have responded.
     pub answers: &'a [(NodeId, CountersAnswer)],
-    /// This node's response times since the previous reading.
-    pub response_times: ByBackend<ResponseTimeHistogram>,
-    /// The cumulative outcomes of this node's clients, by service name.
+    pub clients: ClientResults,
+}
+
+/// What the clients of this node got.
+#[derive(Debug, Default)]
+pub struct ClientResults {
+    /// The response times since the previous reading, by the internal names of the service and the backend. The
+    /// backend is empty for requests that got none.
+    pub response_times: BTreeMap<(String, String), ResponseTimeHistogram>,
+    /// The cumulative outcomes, by service name.
     pub outcomes: BTreeMap<String, ClientTraffic>,
 }
 
@@ -76,7 +82,7 @@ impl Sampler {
                 self.counters.remove(node);
             }
         }
-        for ((service, backend), response_times) in reading.response_times {
+        for ((service, backend), response_times) in reading.clients.response_times {
             let row = Row { response_times, ..Row::default() };
             row::add_row(&mut sample.services, &service, &row);
             if !backend.is_empty() {
@@ -85,12 +91,14 @@ impl Sampler {
         }
         for config in reading.state.services.iter().map(|service| &service.config) {
             let row = sample.services.entry(config.internal_name().to_owned()).or_default();
-            if let Some(outcomes) = reading.outcomes.get(&config.name).filter(|_| config.mode != Mode::Http) {
+            if let Some(outcomes) =
+                reading.clients.outcomes.get(&config.name).filter(|_| config.mode != Mode::Http)
+            {
                 let before = self.outcomes.get(&config.name).map_or(0, |before| before.server_errors);
                 row.failed_connections = increase(outcomes.server_errors, before);
             }
         }
-        self.outcomes = reading.outcomes;
+        self.outcomes = reading.clients.outcomes;
         self.subtract_probes(&mut sample);
         self.forget_probes_of_other_owners(reading.state, reading.own);
         sample.backends.retain(|_, row| *row != Row::default());

@@ -3,11 +3,11 @@
 use komainu_proto::admin::{self, ClientOutage, ReportResponse, TimelineEntry};
 use komainu_proto::diagnostics::EventData;
 use komainu_proto::domain::Document;
-use komainu_state::{Event, State};
+use komainu_state::{Event, State, compare_documents};
+use komainu_view::change_summary::summarize;
 use komainu_view::timeline::{TimelineKind, build_timeline, outage_entry};
 
-use super::line;
-use crate::edit;
+use crate::record::line;
 
 /// Completes the timeline of `report`. `changes` are the events to list, oldest first.
 pub(super) fn add_timeline(report: &mut ReportResponse, changes: &[&Event], state: &State) {
@@ -32,7 +32,7 @@ fn describe_change(event: &Event, state: &State) -> admin::Event {
     if let EventData::ConfigurationChanged { revision, action, .. } = &event.data
         && let Some((old, new)) = documents_around(state, *revision)
     {
-        let summary = edit::summarize(&edit::diff_documents(old, new));
+        let summary = summarize(&compare_documents(old, new));
         described.text = format!("revision {revision}: {action}, {summary}");
     }
     described

@@ -17,7 +17,7 @@ use super::stalls::Stall;
 /// every node, so the slots of different nodes can be merged.
 pub const TIME_SLOT_DURATION_MS: u64 = 300_000;
 /// The start of a line in which a release up to 0.9.0 has recorded traffic.
-pub(super) const TRAFFIC_SLOT_PREFIX: &str = "{\"slot\"";
+pub(crate) const TRAFFIC_SLOT_PREFIX: &str = "{\"slot\"";
 
 /// One line of a history file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -142,7 +142,7 @@ pub fn parse_lines_filtered(text: &str, slots: &Range<u64>, with_counts: bool) -
 }
 
 /// Extracts the timestamp of a line without parsing the whole line.
-pub(super) fn parse_timestamp(line: &str) -> Option<u64> {
+pub(crate) fn parse_timestamp(line: &str) -> Option<u64> {
     let field = if line.starts_with("{\"event\"") { "\"wall_ms\":" } else { "\"at_ms\":" };
     line.split_once(field)?.1.split([',', '}']).next()?.parse().ok()
 }
