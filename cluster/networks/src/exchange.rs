@@ -1,9 +1,11 @@
-//! Queries the other balancers about their networks, and responds to their queries.
+//! Shares the gateways with the other balancers, queries them about their networks, and responds to their queries.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use komainu_proto::cluster::NetworksAnswer;
-use komainu_proto::domain::NodeId;
+use komainu_proto::domain::{GroupId, NodeId};
+use komainu_state::readiness::ReadinessSignal;
 use komainu_state::time::Instant;
 
 use crate::gateway::GatewayKind;
@@ -17,6 +19,20 @@ const IDLE_QUERY_SECONDS: u32 = 30;
 const MAX_RESULT_AGE: Duration = Duration::from_millis(1500);
 
 impl NetworkJudge {
+    /// Pauses the probes of a group's gateways when another balancer begins to doubt one of them. Under a rate
+    /// limit, this node may get all responses without ever missing one.
+    pub fn give_peers_a_turn(&mut self, peers: &[Peer<'_>]) {
+        let doubts: BTreeSet<(NodeId, GroupId)> = peers.iter().flat_map(gateway_doubts).collect();
+        for (_, group) in doubts.difference(&self.gateway_doubts) {
+            for (host, _) in self.layout.gateways_of_group(*group) {
+                if let Some(gateway) = self.gateways.get_mut(&(host, GatewayKind::Group)) {
+                    gateway.pause_for_peer();
+                }
+            }
+        }
+        self.gateway_doubts = doubts;
+    }
+
     /// Returns the balancers to query before the next round, or `None` if the known reports suffice.
     pub fn peers_to_query(&mut self, peers: &[Peer<'_>]) -> Option<Vec<NodeId>> {
         if self.skips_neighbours || !self.probes_neighbours() {
@@ -66,4 +82,11 @@ impl NetworkJudge {
         }
         response
     }
+}
+
+fn gateway_doubts(peer: &Peer<'_>) -> impl Iterator<Item = (NodeId, GroupId)> {
+    let readiness = peer.health.and_then(|health| health.readiness.as_deref());
+    let groups = readiness.into_iter().flat_map(|readiness| &readiness.unready_groups);
+    let doubted = groups.filter(|(_, group)| group.unready_signals.contains(ReadinessSignal::Gateway));
+    doubted.map(|(group, _)| (peer.node, *group))
 }

@@ -12,8 +12,8 @@ use komainu_proto::domain::Health;
 use crate::history::{MISSES_OF_INTERMITTENT_HOST, MISSES_UNTIL_DOUBT, ProbeHistory};
 use crate::layout::MacAddress;
 
-/// The number of rounds that leave a gateway out when a gap ends. Under a rate limit, the other balancers
-/// then get their turn.
+/// The number of rounds that leave a gateway out when a gap ends, or when another balancer has one. Under a
+/// rate limit, the other balancers then get their turn.
 const PAUSE_AFTER_GAP: u32 = 4;
 
 /// The reason why a gateway is probed.
@@ -107,7 +107,7 @@ impl GatewayContact {
     pub(crate) fn record(&mut self, has_responded: bool, is_lossy: bool) {
         let rule = self.kind.rule();
         if has_responded {
-            let ends_gap = self.history.misses > 0 && !is_lossy;
+            let ends_gap = self.history.responses == 0 && !is_lossy;
             let pause = if ends_gap { rule.pause_after_gap } else { rule.pause_after_response };
             self.rounds_to_skip = self.rounds_to_skip.max(pause);
         }
@@ -128,6 +128,13 @@ impl GatewayContact {
         } else {
             Health::Up
         };
+    }
+
+    /// Leaves a responding gateway to another balancer for a while.
+    pub(crate) fn pause_for_peer(&mut self) {
+        if self.history.responses > 0 {
+            self.rounds_to_skip = self.rounds_to_skip.max(self.kind.rule().pause_after_gap);
+        }
     }
 
     /// Returns whether the gateway is down, although another balancer reaches it.

@@ -1,10 +1,11 @@
 //! The state of a balancer's networks, and the rounds of probes that update it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use komainu_proto::domain::{GroupId, NodeId};
 use komainu_state::time::Instant;
 
 use crate::gateway::{GatewayContact, GatewayKind};
@@ -46,7 +47,7 @@ pub struct Request {
 
 /// Decides which networks a balancer has. Each round of probes makes these calls in order:
 ///
-/// 1. [`Self::peers_to_query`], and [`Self::record_reports`] with the responses
+/// 1. [`Self::give_peers_a_turn`] and [`Self::peers_to_query`], and [`Self::record_reports`] with the responses
 /// 2. [`Self::begin_round`], which returns the hosts to ping
 /// 3. after at most [`PING_WAIT`], [`Self::requests`] up to [`REQUESTS_PER_ROUND`] times, while the judge
 ///    [awaits a response](Self::awaits_response)
@@ -64,6 +65,8 @@ pub struct NetworkJudge {
     /// The probes of the neighbours on each interface.
     pub(crate) networks: Vec<NetworkContact>,
     pub(crate) reports: PeerReports,
+    /// The groups for which each other balancer is in doubt about a gateway, or lacks one.
+    pub(crate) gateway_doubts: BTreeSet<(NodeId, GroupId)>,
     /// Only every other round probes the neighbours.
     pub(crate) skips_neighbours: bool,
     pub(crate) neighbours_probed_at: Option<Instant>,

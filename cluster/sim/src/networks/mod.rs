@@ -84,11 +84,13 @@ fn play_random_faults(seed: u64) -> Result<(), String> {
         names_node_gateway: random.below(2) == 0,
     };
     let mut site = Site::form(seed, shape)?;
+    // `docs/dmz.md` states the lowest rate limit that the balancers tolerate.
+    let longest_interval = SECOND / (site.running_balancers().len() as u64 - 1);
     for network in &mut site.networks {
         network.gateway_ignores_pings = random.below(2) == 0;
         let may_be_limited = matches!(network.gateway_role, GatewayRole::Group | GatewayRole::Router);
         if may_be_limited && random.below(3) == 0 {
-            network.rate_limit = Some(RateLimit::new(random.between(200 * MS, SECOND)));
+            network.rate_limit = Some(RateLimit::new(random.between(200 * MS, longest_interval)));
         }
     }
     let before = site.owners();

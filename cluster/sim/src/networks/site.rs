@@ -181,7 +181,9 @@ impl Site {
 
     fn query_peers(&self, node: u64, judge: &mut NetworkJudge, at: SimTime) {
         let healths = self.healths_of_peers(node);
-        let Some(queried) = judge.peers_to_query(&self.peers(&healths)) else { return };
+        let peers = self.peers(&healths);
+        judge.give_peers_a_turn(&peers);
+        let Some(queried) = judge.peers_to_query(&peers) else { return };
         let table = |position: usize| vec![self.networks[position].client_address()];
         let report =
             |peer: NodeId| Some((peer, self.stations.get(&peer.0)?.judge.report(&table, Instant(at))));

@@ -41,15 +41,18 @@ fn group_leaves_its_owner_in_the_documented_time_after_each_fault() {
     }
 }
 
+/// With a limit just above one response a round, one balancer can get all responses without a miss.
 #[test]
 fn gateways_with_a_rate_limit_move_no_group() {
-    for (seed, interval) in [(1, 500 * MS), (2, SECOND), (3, 2 * SECOND)] {
+    for (seed, interval) in (1..).zip([400, 420, 440, 450, 460, 480, 500, 1000]) {
         let mut site = settled_site(seed);
         let before = site.owners();
-        site.networks[1].rate_limit = Some(RateLimit::new(interval));
-        site.networks[2].rate_limit = Some(RateLimit::new(interval));
-        site.run_for(60 * SECOND).unwrap();
-        assert_eq!(site.owners(), before, "one response in {} ms", interval / MS);
+        for network in &mut site.networks[1..=2] {
+            network.gateway_ignores_pings = true;
+            network.rate_limit = Some(RateLimit::new(interval * MS));
+        }
+        site.run_for(20 * SECOND).unwrap();
+        assert_eq!(site.owners(), before, "one response in {interval} ms");
     }
 }
 

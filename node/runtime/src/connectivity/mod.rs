@@ -124,9 +124,11 @@ impl Connectivity {
         loop {
             let next_round = Instant::now() + round_interval(rand::random());
             let view = cluster.cluster_view_watch().borrow().clone();
-            let peers = self.judge().peers_to_query(&live_peers(&view));
-            if let Some(peers) = peers {
-                let query = tokio::spawn(self.clone().query_reports(cluster.clone(), peers));
+            let peers = live_peers(&view);
+            self.judge().give_peers_a_turn(&peers);
+            let queried = self.judge().peers_to_query(&peers);
+            if let Some(queried) = queried {
+                let query = tokio::spawn(self.clone().query_reports(cluster.clone(), queried));
                 let _ = timeout(QUERY_WAIT, query).await;
             }
             let gateway = self.select_node_gateway(configured_gateway, &view.state);
