@@ -193,13 +193,12 @@ fn may_exclude(service: &Service) -> bool {
 
 fn pool_settings(service: &ServiceState) -> PoolSettings {
     let config = &service.config;
-    let has_cookie = config.http.as_ref().is_some_and(|http| http.cookie.is_some());
     // The checks of a service that fails open say nothing. The proxy cannot tell a slow backend from an
     // unreachable one, and neither can a script.
     let is_script_for_proxy = config.mode.is_proxied() && config.health.kind == CheckType::Script;
     let has_usable_check = service.has_health_check() && !service.is_failing_open() && !is_script_for_proxy;
     PoolSettings {
-        is_sticky: has_cookie || config.persistence_ms.is_some() || config.sticky_by().is_some(),
+        is_sticky: config.remembers_clients(),
         check_interval: has_usable_check.then(|| Duration::from_millis(config.health.interval_ms.into())),
     }
 }

@@ -12,7 +12,7 @@ use komainu_proto::admin::admin_server::Admin;
 use komainu_proto::admin::*;
 use komainu_proto::domain::{self, NodeId, UserRole};
 use komainu_runtime::standalone::pair;
-use komainu_state::api::{NodeIdentity, SelfHealth};
+use komainu_state::api::NodeIdentity;
 use komainu_state::{Change, DeploymentTarget, GroupState, MAX_HISTORY_REVISIONS, State, formats};
 use komainu_view::build;
 use tokio::sync::{mpsc, watch};
@@ -1085,10 +1085,7 @@ fn switchover_target(
     // If all balancers have the same fault, such as an unreachable backend network or gateway, that
     // fault does not prevent a switchover.
     let alive = view.members.iter().filter(|m| m.alive && m.node.role == domain::Role::Balancer);
-    let healths: Vec<&SelfHealth> = alive.filter_map(|m| m.health.as_ref()).collect();
-    let whole = healths.iter().any(|h| h.can_serve());
-    let serves = |h: &SelfHealth| if whole { h.can_serve() } else { h.is_reachable_by_clients() };
-    let reached = healths.iter().any(|h| serves(h) && h.gateway_reachable != Some(false));
+    let fewest_faults = alive.filter_map(|m| m.health.as_ref()?.node_faults()).min();
     let ineligibility = |node: NodeId| {
         let member = view.members.iter().find(|m| m.node.id == node)?;
         let name = &member.node.name;
@@ -1099,7 +1096,7 @@ fn switchover_target(
             Some(format!("{name} is unreachable: its heartbeats do not arrive"))
         } else {
             health
-                .filter(|h| !serves(h) || (reached && h.gateway_reachable == Some(false)))
+                .filter(|h| h.node_faults().is_none() || h.node_faults() > fewest_faults)
                 .map(|health| format!("{name} is not eligible: {}", health.describe_ineligibility()))
                 .or_else(|| {
                     Some(format!(
