@@ -164,6 +164,11 @@ fn no_modules_of_the_history_import_each_other() {
     assert_no_import_cycle("../history/src", ("report", "record"));
 }
 
+#[test]
+fn no_modules_of_the_runtime_import_each_other() {
+    assert_no_import_cycle("../runtime/src", ("readiness", "connectivity"));
+}
+
 /// `known_import` shows that the imports were found.
 fn assert_no_import_cycle(directory: &str, known_import: (&str, &str)) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);

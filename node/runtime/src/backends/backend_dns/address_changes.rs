@@ -8,9 +8,9 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Health;
 use komainu_state::{BackendState, Change, ServiceState, State};
 
+use super::address_choice::{can_forward_to, choose_address};
+use super::diff::{BackendDnsDiff, BackendUpdate, DnsNameStates, EndpointsInUse};
 use super::lookup::DnsLookupTarget;
-use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameStates, EndpointsInUse};
-use super::{can_forward_to, choose_address};
 
 /// Returns each backend that has a DNS name, with its service and that name.
 fn backends_with_dns_names(state: &State) -> Vec<(&ServiceState, &BackendState, &String)> {

@@ -5,6 +5,8 @@
 //! cluster ([`BackendResolver`]).
 
 mod address_changes;
+mod address_choice;
+mod diff;
 mod history;
 mod lookup;
 mod pools;
@@ -19,25 +21,9 @@ use komainu_proto::domain::{Backend, Document, Health, Service};
 use komainu_proto::keys::FieldPath;
 use komainu_state::{BackendState, Change, ConfigProblem, State};
 
+use self::address_choice::{can_forward_to, choose_address};
 use self::lookup::look_up_hosts;
 pub use self::refresh::BackendResolver;
-
-/// Chooses a backend's address from the DNS results in `found`. Prefers the first usable address in
-/// `wanted`, and falls back to any usable address.
-fn choose_address(
-    found: &BTreeSet<IpAddr>,
-    usable: impl Fn(&IpAddr) -> bool,
-    wanted: &[IpAddr],
-) -> Option<IpAddr> {
-    let wanted = wanted.iter().find(|at| found.contains(at) && usable(at));
-    wanted.or_else(|| found.iter().find(|at| usable(at))).copied()
-}
-
-/// Returns whether a service can forward to `address`. The address family must match the VIP's,
-/// except in the proxy modes, where the proxy opens its own connections.
-fn can_forward_to(service: &Service, address: IpAddr) -> bool {
-    service.mode.is_proxied() || address.is_ipv4() == service.vip.is_ipv4()
-}
 
 /// Resolves the backend DNS names in a configuration and fills in the addresses. An existing
 /// backend changes its address only if it is down and DNS offers another address. Only

@@ -6,8 +6,8 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Health, Service};
 use komainu_state::{Change, PoolName, PoolRecord, ServiceState, State, max_dns_backends};
 
+use super::diff::{BackendDnsDiff, BackendUpdate, DnsNameState, DnsNameStates, EndpointsInUse};
 use super::lookup::{DnsLookupTarget, RecordsByEndpoint};
-use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameState, DnsNameStates, EndpointsInUse};
 
 /// Returns each service that discovers backends through DNS. Each item also holds the `backend_dns`
 /// setting, as text and in parsed form.

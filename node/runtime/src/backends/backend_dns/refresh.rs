@@ -5,8 +5,7 @@
 //! servers that disagree would otherwise move the backends back and forth. That balancer is the
 //! live one with the lowest ID among those that can resolve the name.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -21,52 +20,16 @@ use komainu_system::lock;
 use prost::Message;
 use tokio::sync::watch;
 
+use super::diff::{BackendDnsDiff, BackendUpdate, DnsNameState, DnsNameStates, EndpointsInUse};
 use super::history::DnsResponseHistory;
 use super::lookup::{
-    DnsLookupTarget, RecordsByEndpoint, SrvTargetAddresses, repeat_lookup_until_endpoints_stable,
-    run_with_concurrency_limit,
+    RecordsByEndpoint, SrvTargetAddresses, repeat_lookup_until_endpoints_stable, run_with_concurrency_limit,
 };
 use super::{address_changes, pools};
-use crate::peers::node_addresses::{NodeAddressCache, NodeAddresses};
+use crate::peers::node_addresses::NodeAddressCache;
 
 /// The pause between two rounds of DNS lookups.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The endpoints that backends use, keyed by the DNS name that they come from.
-pub(super) type EndpointsInUse = BTreeMap<DnsLookupTarget, BTreeSet<SocketAddr>>;
-
-/// This balancer's lookup results for one DNS name.
-#[derive(Debug)]
-pub(super) struct DnsNameState {
-    /// All records from the latest round of DNS lookups, or the reason why a lookup failed.
-    pub(super) latest_records: Result<RecordsByEndpoint, String>,
-    pub(super) history: DnsResponseHistory,
-    srv_target_addresses: SrvTargetAddresses,
-}
-
-/// The lookup results for each DNS name that is in use.
-pub(super) type DnsNameStates = BTreeMap<DnsLookupTarget, DnsNameState>;
-
-/// A change that would make the backends match DNS.
-#[derive(Debug)]
-pub(super) struct BackendUpdate {
-    pub(super) change: Change,
-    /// The warning that a balancer shows if it cannot resolve the DNS name. This node proposes the
-    /// backend change only if all live balancers with lower IDs show this warning. Warnings are
-    /// compared by code and subject.
-    pub(super) unresolved_name_warning: Warning,
-}
-
-/// The outcome of comparing the backends with DNS.
-#[derive(Debug, Default)]
-pub(super) struct BackendDnsDiff {
-    /// The addresses of the nodes, to which DNS alone must not point a service.
-    pub(super) nodes: NodeAddresses,
-    pub(super) backend_updates: Vec<BackendUpdate>,
-    /// The warnings are a set, because a service with two VIPs of one family produces each warning
-    /// twice.
-    pub(super) warnings: BTreeSet<Warning>,
-}
 
 /// Keeps named backends and DNS pools up to date, and holds the resulting warnings.
 #[derive(Debug, Default)]
@@ -216,10 +179,15 @@ async fn wait_for_backend_dns_change(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+    use std::net::SocketAddr;
+
     use komainu_proto::diagnostics::testing::assert_raised_and_cleared;
     use komainu_state::PoolRecord;
 
     use super::*;
+    use crate::backends::backend_dns::lookup::DnsLookupTarget;
+    use crate::peers::node_addresses::NodeAddresses;
     use crate::testing::{apply_change, owner_view, site_toml, start_single_node};
 
     /// Returns the findings after every name of the state has resolved to `addresses` for a minute.

@@ -11,6 +11,7 @@
 //! ([`PAUSE_TO_INSTALL_TIME_RATIO`]).
 
 pub mod proxy_reachability;
+mod unreachable_proxies;
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
@@ -30,7 +31,7 @@ use komainu_state::State;
 use komainu_state::api::{DataPath, LeaseUpdate};
 use komainu_system::data_path_state::DataPathState;
 
-use self::proxy_reachability::UnreachableProxies;
+use self::unreachable_proxies::UnreachableProxies;
 use crate::forwarding::announced_routes::route_announced_groups;
 use crate::forwarding::flow_sync::FlowSync;
 use crate::forwarding::moved_connections::MovedConnectionFile;

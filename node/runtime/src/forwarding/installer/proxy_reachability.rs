@@ -7,6 +7,7 @@
 //! proxies of the balancers that cannot reach the group's backends or have lost their default route.
 
 mod cut_off;
+mod link_probe;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,100 +16,24 @@ use std::time::{Duration, Instant};
 
 use komainu_cluster::node_names::node_name;
 use komainu_cluster::{ClusterHandle, ClusterView};
-use komainu_packet::lane::LinkInfo;
-use komainu_packet::plan::{BackendPlan, ForwardingPlan};
-use komainu_packet::segment::ArpNdpProber;
-use komainu_proto::domain::{Announce, GroupId, NodeId, Role};
-use komainu_proto::http::internal_proxy_address;
+use komainu_proto::domain::{GroupId, NodeId, Role};
 use komainu_state::readiness::{ReadinessSignal, ReadinessSignals};
-use komainu_state::{ServiceState, State};
 
 use self::cut_off::CutOffProxies;
+use self::link_probe::{PROBE_INTERVAL, probe_link};
+use super::unreachable_proxies::{
+    UnreachableProxies, listener_proxy_address, listeners_of_route_announced_groups,
+};
 use super::{DataPathAdapter, ForwardingTableInstaller};
 
 /// The interval at which this node looks for newly started proxies, which it probes at once.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval between two probes of the same proxies.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a probe waits for replies. The request is sent four times during this period.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// A proxy that has replied before counts as unreachable after this many consecutive missed probes.
 /// Excluding a proxy breaks the connections to it, so a short interruption must not be enough.
 const MAX_MISSED_PROBES: u32 = 3;
 /// A proxy connects to the backends and replies to the clients from its own balancer.
 const SIGNALS_THAT_A_PROXY_NEEDS: [ReadinessSignal; 2] =
     [ReadinessSignal::Backends, ReadinessSignal::DefaultRoute];
-
-/// The proxies that this node must avoid. Either this node cannot reach them, or they cannot serve
-/// the clients.
-#[derive(Clone, Debug, Default)]
-pub(super) struct UnreachableProxies {
-    /// The ID of this node. It is `None` until an unreachable proxy has been found.
-    own_node: Option<NodeId>,
-    nodes: BTreeSet<NodeId>,
-    /// Pairs of VIP group and balancer. The balancer's proxy cannot serve some service of that
-    /// group ([`find_unready_proxies`]).
-    unready_proxies: BTreeSet<(GroupId, NodeId)>,
-    /// The balancers through whose proxies no connection can continue.
-    cut_off_nodes: BTreeSet<NodeId>,
-}
-
-impl UnreachableProxies {
-    /// Removes the unreachable proxies from the Maglev tables of the listeners in `plan`.
-    pub(super) fn remove_from_maglev_tables(&self, plan: &mut ForwardingPlan, state: &State) {
-        let Some(own_node) = self.own_node else { return };
-        let listeners: BTreeMap<u32, &ServiceState> =
-            listeners_of_route_announced_groups(state).map(|l| (l.id.0, l)).collect();
-        for service in &mut plan.services {
-            let Some(listener) = listeners.get(&service.id) else { continue };
-            let address_of = |node: NodeId| listener_proxy_address(listener, node);
-            let of_group = self.unready_proxies.iter().filter(|(group, _)| *group == listener.group);
-            let nodes = self.nodes.iter().chain(of_group.map(|(_, node)| node));
-            let unreachable: Vec<IpAddr> = nodes.map(|node| address_of(*node)).collect();
-            let own = address_of(own_node);
-            exclude_proxies_from_maglev_table(&mut service.backends, own, &unreachable, |b| &mut b.weight);
-            exclude_proxies_from_maglev_table(&mut service.backends, own, &unreachable, |b| {
-                &mut b.previous_maglev_weight
-            });
-        }
-        cut_off::reset_connections(plan, state, own_node, &self.cut_off_nodes);
-    }
-}
-
-/// Clears the weights of the unreachable proxies in one Maglev table. If that empties the table,
-/// this node's own proxy takes their place.
-fn exclude_proxies_from_maglev_table(
-    proxies: &mut [BackendPlan],
-    own: IpAddr,
-    unreachable: &[IpAddr],
-    weight: fn(&mut BackendPlan) -> &mut u32,
-) {
-    let (mut excluded, mut remaining) = (0, 0);
-    for proxy in proxies.iter_mut() {
-        if unreachable.contains(&proxy.address) {
-            excluded += std::mem::take(weight(proxy));
-        } else {
-            remaining += *weight(proxy);
-        }
-    }
-    if excluded > 0
-        && remaining == 0
-        && let Some(proxy) = proxies.iter_mut().find(|proxy| proxy.address == own && proxy.alive)
-    {
-        *weight(proxy) = 1;
-    }
-}
-
-/// Returns the listeners of the VIP groups with `announce = "route"`. For all other groups, the
-/// balancers share a network.
-fn listeners_of_route_announced_groups(state: &State) -> impl Iterator<Item = &ServiceState> {
-    let listeners = state.listeners.iter().map(Arc::as_ref);
-    listeners.filter(move |l| state.group(l.group).is_some_and(|g| g.config.announce == Announce::Route))
-}
-
-fn listener_proxy_address(listener: &ServiceState, node: NodeId) -> IpAddr {
-    internal_proxy_address(node, listener.group, listener.config.vip.is_ipv4())
-}
 
 /// Returns the peers that fail one of [`SIGNALS_THAT_A_PROXY_NEEDS`] while this node passes it.
 /// Only active/active groups are considered. `known` is the result of the previous call.
@@ -159,20 +84,6 @@ impl ProbeHistory {
 
     fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
         self.0.iter().filter(|(_, missed)| **missed == MAX_MISSED_PROBES).map(|(node, _)| *node).collect()
-    }
-}
-
-/// Returns the addresses that reply on a link, or `None` if the link cannot be probed.
-fn probe_link(link: &LinkInfo, addresses: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
-    let own = link.mac.filter(|_| link.up)?;
-    match ArpNdpProber::open(&link.name)
-        .and_then(|probe| probe.resolve_mac_addresses(own, addresses, PROBE_TIMEOUT))
-    {
-        Ok(found) => Some(found.into_keys().collect()),
-        Err(error) => {
-            tracing::debug!(interface = link.name, %error, "failed to probe the other balancers' proxies");
-            None
-        }
     }
 }
 
@@ -252,42 +163,6 @@ pub async fn run_proxy_probe_loop(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn test_proxy_address(node: u8) -> IpAddr {
-        [240, 1, 0, node].into()
-    }
-
-    /// Returns the weights that node 1 gives the proxies of the nodes 1, 2 and 3.
-    fn proxy_weights_on_node_1(weights: [u32; 3], unreachable: &[u8], is_own_alive: bool) -> Vec<u32> {
-        let proxy = |(node, weight): (u8, u32)| BackendPlan {
-            id: node.into(),
-            name: format!("lb{node}"),
-            address: test_proxy_address(node),
-            port: 1024,
-            weight,
-            previous_maglev_weight: weight,
-            alive: node != 1 || is_own_alive,
-            dead_policy: None,
-            hashed_address: None,
-            is_removed_from_config: false,
-        };
-        let mut proxies: Vec<BackendPlan> = (1..=3).zip(weights).map(proxy).collect();
-        let unreachable: Vec<IpAddr> = unreachable.iter().copied().map(test_proxy_address).collect();
-        exclude_proxies_from_maglev_table(&mut proxies, test_proxy_address(1), &unreachable, |b| {
-            &mut b.weight
-        });
-        proxies.iter().map(|proxy| proxy.weight).collect()
-    }
-
-    #[test]
-    fn local_proxy_is_the_fallback_only_if_all_other_proxies_are_unreachable() {
-        assert_eq!(proxy_weights_on_node_1([1, 1, 1], &[], true), [1, 1, 1]);
-        assert_eq!(proxy_weights_on_node_1([1, 1, 1], &[2, 3], true), [1, 0, 0]);
-        assert_eq!(proxy_weights_on_node_1([0, 1, 1], &[2], true), [0, 0, 1]);
-        assert_eq!(proxy_weights_on_node_1([0, 1, 0], &[2], true), [1, 0, 0]);
-        assert_eq!(proxy_weights_on_node_1([0, 1, 0], &[2], false), [0, 0, 0]);
-        assert_eq!(proxy_weights_on_node_1([0, 0, 0], &[2], true), [0, 0, 0]);
-    }
 
     #[test]
     fn proxy_that_has_replied_may_miss_two_probes() {

@@ -9,11 +9,10 @@ use std::time::Instant;
 
 use komainu_cluster::ClusterView;
 use komainu_packet::lane::LinkInfo;
-use komainu_packet::plan::{DeadBackendPolicy, ForwardingPlan};
 use komainu_proto::domain::NodeId;
-use komainu_state::State;
 
-use super::{PROBE_INTERVAL, listener_proxy_address, probe_link};
+use super::link_probe::{PROBE_INTERVAL, probe_link};
+use crate::forwarding::installer::unreachable_proxies::listener_proxy_address;
 
 /// A proxy is cut off after this many missed probes in a row. That outlasts the leader's wait for a stalled balancer.
 const MISSED_PROBES_UNTIL_CUT_OFF: u32 = 5;
@@ -67,28 +66,6 @@ fn suspect_proxies(view: &ClusterView) -> BTreeMap<NodeId, IpAddr> {
         view.members.iter().filter(|m| !m.alive && m.node.id != view.node.id).map(|m| m.node.id);
     let listed = unreachable.filter(|node| view.state.proxies.contains(node));
     listed.map(|node| (node, listener_proxy_address(listener, node))).collect()
-}
-
-/// Treats the proxies of `nodes` as dead, in the groups that `owner` has.
-pub(super) fn reset_connections(
-    plan: &mut ForwardingPlan,
-    state: &State,
-    owner: NodeId,
-    nodes: &BTreeSet<NodeId>,
-) {
-    if nodes.is_empty() {
-        return;
-    }
-    let owned =
-        state.listeners.iter().filter(|l| state.group(l.group).is_some_and(|g| g.owner == Some(owner)));
-    let addresses: BTreeSet<IpAddr> =
-        owned.flat_map(|listener| nodes.iter().map(|node| listener_proxy_address(listener, *node))).collect();
-    let backends = plan.services.iter_mut().flat_map(|service| &mut service.backends);
-    for proxy in backends.filter(|backend| addresses.contains(&backend.address)) {
-        proxy.weight = 0;
-        proxy.alive = false;
-        proxy.dead_policy = Some(DeadBackendPolicy::Reset);
-    }
 }
 
 #[cfg(test)]
