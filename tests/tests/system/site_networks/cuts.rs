@@ -82,19 +82,38 @@ fn compare_outage_after_the_loss_of_a_gateway() {
 #[test]
 #[ignore = "long"]
 fn lost_link_moves_the_groups_to_and_from_release_0_9_0() {
+    check_cuts_in_a_mixed_pair(10, &[(DMZ_SEGMENT, CutKind::Link)]);
+}
+
+#[test]
+#[ignore = "long"]
+fn every_cut_moves_the_groups_to_and_from_release_0_10_0() {
+    let cuts = [
+        (DMZ_SEGMENT, CutKind::Link),
+        (DMZ_SEGMENT, CutKind::BehindLiveLink),
+        (SERVICE_SEGMENT, CutKind::BehindLiveLink),
+    ];
+    check_cuts_in_a_mixed_pair(11, &cuts);
+}
+
+/// Applies each cut to both balancers in turn. One of them runs the release with this format.
+fn check_cuts_in_a_mixed_pair(format: u8, cuts: &[(&'static str, CutKind)]) {
     let mut fixture = ThreeGroups::new();
     let bed = &mut fixture.site.bed;
-    let old = bed.cluster.binary().with_file_name("../released/10/komainu");
+    let old = bed.cluster.binary().with_file_name(format!("../released/{format}/komainu"));
     assert!(old.is_file(), "{} is missing: build it with tests/golden/build.sh", old.display());
     bed.cluster.set_node_binary("lb2", Some(old));
     bed.form_cluster(|lab| super::three_groups::cluster_config(lab, ""));
-    for node in BALANCERS {
-        sleep(SETTLING_TIME);
-        fixture.move_groups_to(node);
-        let cuts = [(node, DMZ_SEGMENT)];
-        fixture.set_cuts(&cuts, CutKind::Link, true);
-        fixture.time_until_served(&cuts, RECOVERY_DEADLINE).unwrap();
-        fixture.set_cuts(&cuts, CutKind::Link, false);
+    for &(network, kind) in cuts {
+        for node in BALANCERS {
+            sleep(SETTLING_TIME);
+            fixture.move_groups_to(node);
+            let cut = [(node, network)];
+            fixture.set_cuts(&cut, kind, true);
+            let outage = fixture.time_until_served(&cut, RECOVERY_DEADLINE).unwrap();
+            println!("{kind:?} {cut:?}: served after {outage:.1?}");
+            fixture.set_cuts(&cut, kind, false);
+        }
     }
 }
 
