@@ -28,7 +28,7 @@ const SHARED_FAULT_RECOVERY_TIME: Duration = Duration::from_secs(1);
 /// other balancers report that within this time, and the group stays.
 const GATEWAY_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// What a node knows about itself without a probe.
+/// The faults that a node detects without a probe.
 #[derive(Clone, Debug, Default)]
 pub struct NodeObservation {
     /// The positions of the interfaces without a link.

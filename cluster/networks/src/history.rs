@@ -1,5 +1,5 @@
-//! Counts the responses of one host. The counts tell a host that has stopped responding from one that
-//! limits the rate of its responses, and show whether another balancer fares better.
+//! Counts the responses of one host. The counts distinguish an unreachable host from a rate-limited
+//! host, and show whether another balancer gets more responses.
 
 /// From this many misses, another balancer's latest response is more recent than this node's.
 pub(crate) const MISSES_UNTIL_DOUBT: u32 = 3;

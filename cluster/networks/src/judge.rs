@@ -105,7 +105,7 @@ impl NetworkJudge {
         self.networks.get(position).is_some_and(|network| network.has_reached_peer)
     }
 
-    /// Selects the hosts of a round, and returns those that get a ping first.
+    /// Selects the hosts of a round, and returns the hosts to ping.
     pub fn begin_round(&mut self, gateway: Option<NodeGateway>, table: NeighbourTable<'_>) -> Vec<Host> {
         self.node_gateway.begin_round(gateway, !self.down_links.contains(&SERVICE_INTERFACE));
         self.follow_gateways();

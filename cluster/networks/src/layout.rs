@@ -1,4 +1,4 @@
-//! The interfaces of a balancer, and what each group needs of them.
+//! The interfaces of a balancer, and their use by each group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub struct Host {
 pub struct NetworkLayout {
     /// The interfaces of the data path, in the order of the node file.
     pub interfaces: Vec<Interface>,
-    /// What each group needs of each interface. This is empty on a balancer with one interface.
+    /// The interfaces that each group uses. This is empty on a balancer with one interface.
     pub uses: BTreeMap<GroupId, BTreeMap<usize, InterfaceUse>>,
     /// The `gateways` of each group, each with the number of services that reply through it.
     pub group_gateways: BTreeMap<GroupId, BTreeMap<Host, u32>>,
@@ -47,7 +47,7 @@ pub struct Interface {
     pub subnets: Vec<(IpAddr, u8)>,
 }
 
-/// What one group needs of one interface.
+/// The use of one interface by one group.
 #[derive(Clone, Debug, Default)]
 pub struct InterfaceUse {
     /// The sum of the weights of the services that use the interface.
@@ -68,7 +68,7 @@ impl NetworkLayout {
         self.uses.get(&group).into_iter().flatten().map(|(position, used)| (*position, used))
     }
 
-    /// Returns what the groups need of an interface.
+    /// Returns the uses of an interface by all groups.
     pub fn uses_of_interface(&self, position: usize) -> impl Iterator<Item = &InterfaceUse> {
         self.uses.values().filter_map(move |uses| uses.get(&position))
     }

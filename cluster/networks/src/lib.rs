@@ -5,13 +5,13 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `layout` | describes the interfaces, and what each group needs of them |
-//! | `judge` | holds the state, and plays the rounds of probes |
+//! | `layout` | describes the interfaces, and their use by each group |
+//! | `judge` | holds the state, and runs the rounds of probes |
 //! | `history` | counts the responses of one host |
 //! | `gateway` | decides when a gateway is down |
 //! | `node_gateway` | selects and follows the gateway of the service network |
 //! | `neighbours` | finds out which balancer is cut off from a network |
-//! | `peers` | holds what the other balancers report |
+//! | `peers` | holds the reports of the other balancers |
 //! | `exchange` | queries the other balancers, and responds to them |
 //! | `heartbeat` | reports each fault for the whole node or for some groups |
 //! | `check_trust` | decides whether failed health checks count |

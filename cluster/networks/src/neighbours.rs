@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use crate::history::{MISSES_OF_INTERMITTENT_HOST, MISSES_UNTIL_DOUBT, ProbeHistory};
 use crate::layout::MacAddress;
 
-/// The number of hosts that one step of a search probes, and that each source contributes to it.
+/// One step of a search probes this many hosts. Each source of candidates supplies at most as many.
 pub(crate) const SEARCH_WIDTH: usize = 4;
 /// After this many misses, a silence is reported although no other balancer fares better.
 const MISSES_UNTIL_SILENT: u32 = 7;

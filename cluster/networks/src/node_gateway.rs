@@ -24,7 +24,7 @@ pub enum NodeGateway {
 }
 
 impl NodeGateway {
-    /// Selects some backends in the subnets of the service interface, those that are up first.
+    /// Selects some backends in the subnets of the service interface. Backends that are up come first.
     pub fn from_backends(state: &State, interface: &Interface) -> Option<NodeGateway> {
         let mut addresses: Vec<IpAddr> = Vec::new();
         for wants_up in [true, false] {

@@ -1,4 +1,4 @@
-//! What the other members report, in their heartbeats and in their responses to queries.
+//! The reports of the other members, from their heartbeats and from their responses to queries.
 
 use std::net::IpAddr;
 
@@ -27,7 +27,7 @@ pub(crate) fn healths<'a>(peers: &[Peer<'a>]) -> impl Iterator<Item = &'a SelfHe
     peers.iter().filter_map(|peer| peer.health)
 }
 
-/// What a balancer reports about one of its networks. See [`NetworkNeighbours`].
+/// A balancer's report about one of its networks. See [`NetworkNeighbours`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerNetwork {
     pub(crate) subnets: Vec<Network>,

@@ -18,7 +18,7 @@ pub enum Stickiness {
 pub struct StickySetting {
     /// The name of the key.
     pub key: &'static str,
-    /// What the key does.
+    /// The key's effect on stickiness.
     pub effect: Stickiness,
     /// The value as text, or `None` if the key is not set.
     pub value: Option<String>,

@@ -133,7 +133,7 @@ fn faults_and_installed_index(
     Some((peer.health.node_faults()?, peer.installed_tables_log_index))
 }
 
-/// Returns the nodes that are not drained, and those that are. If all nodes are drained, none counts as drained.
+/// Returns the undrained nodes and the drained nodes. If all nodes are drained, none counts as drained.
 fn split_off_drained(nodes: &[OwnerCandidate], state: &State) -> (Vec<OwnerCandidate>, Vec<OwnerCandidate>) {
     let is_drained = |candidate: &OwnerCandidate| state.drained.contains(&candidate.node);
     let are_all_drained = nodes.iter().all(is_drained);

@@ -24,7 +24,7 @@ pub(super) enum Versions<'a, T> {
 type RenameRule<'r, T> = &'r dyn Fn(&T, &T) -> bool;
 
 impl Renames {
-    /// A renamed group is one that keeps its owner.
+    /// A group counts as renamed if it keeps its owner.
     pub(super) fn pair_groups<'a>(self, old: &'a Document, new: &'a Document) -> Vec<Versions<'a, Group>> {
         let addresses: Vec<_> =
             old.groups.iter().map(|g| (g.name.clone(), group_addresses(g).collect())).collect();

@@ -33,7 +33,7 @@ pub struct Reading<'a> {
     pub clients: ClientResults,
 }
 
-/// What the clients of this node got.
+/// The outcomes of this node's clients.
 #[derive(Debug, Default)]
 pub struct ClientResults {
     /// The response times since the previous reading, by the internal names of the service and the backend. The

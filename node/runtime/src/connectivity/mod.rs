@@ -46,7 +46,8 @@ pub struct Connectivity {
     pub(crate) link_change: Notify,
 }
 
-/// Signals a change of a link, of the data path or of the node's gateway. A signal that nobody waits for is stored.
+/// Signals a change of a link, of the data path or of the node's gateway.
+/// If no task is waiting, the signal ends the next wait.
 #[derive(Default)]
 struct HealthChangeSignal(Notify);
 
@@ -117,7 +118,7 @@ impl Connectivity {
         self.judge().report(&table, now())
     }
 
-    /// Plays the rounds of probes. `configured_gateway` is the gateway in the node file. Never returns, and
+    /// Runs the rounds of probes. `configured_gateway` is the gateway in the node file. Never returns, and
     /// is cancel-safe.
     pub async fn run(self: Arc<Self>, cluster: ClusterHandle, configured_gateway: Option<IpAddr>) {
         let mut prober = Prober::new(self.data_path.clone());
