@@ -284,7 +284,9 @@ impl CheckedBackend {
             }
             Outcome::Inconclusive => {}
         }
-        if outcome != Outcome::Failed || took < self.check_timeout {
+        // A silent host can also fail a check before its timeout, because the kernel gives up on ARP.
+        let may_be_silent: bool = took >= self.check_timeout || !result.has_host_responded;
+        if outcome != Outcome::Failed || !may_be_silent {
             self.set_connection_overdue(false);
         }
         // Report every change of the health state. This node took the initial state from the

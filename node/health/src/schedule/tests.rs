@@ -19,6 +19,8 @@ struct ScriptedProbe {
     check_duration: Mutex<Duration>,
     /// Whether the backends leave TCP connections unanswered.
     drops_connections: AtomicBool,
+    /// Whether the hosts show a sign of life during a failed check.
+    has_responding_hosts: AtomicBool,
     check_times: Mutex<Vec<(BackendId, Instant)>>,
     checks_in_flight: AtomicUsize,
     peak_checks_in_flight: AtomicUsize,
@@ -60,7 +62,11 @@ impl Probe for ScriptedProbe {
             if lock(&self.inconclusive_backends).contains(&backend) {
                 return CheckResult::inconclusive("inconclusive");
             }
-            if success { CheckResult::passed("fine") } else { CheckResult::failed("not fine") }
+            if success {
+                return CheckResult::passed("fine");
+            }
+            let has_host_responded = self.has_responding_hosts.load(Ordering::SeqCst);
+            CheckResult { has_host_responded, ..CheckResult::failed("not fine") }
         })
     }
 }
@@ -131,6 +137,30 @@ async fn new_backend_is_up_before_one_check_interval_has_passed() {
     reports.sort();
     assert_eq!(reports, [(1, Health::Up), (2, Health::Up)]);
     assert_eq!(fixture.checker.status(BackendId(1)).unwrap().reason, "fine");
+}
+
+/// The kernel ends a connection attempt before the check's timeout when it gives up on ARP.
+#[tokio::test(start_paused = true)]
+async fn connection_stays_overdue_after_an_early_failure_unless_the_host_responds() {
+    for has_responding_host in [false, true] {
+        let fixture = Fixture::new();
+        fixture.set_failing_backends(&[1]);
+        *lock(&fixture.probe.check_duration) = Duration::from_secs(2);
+        fixture.probe.drops_connections.store(true, Ordering::SeqCst);
+        fixture
+            .checker
+            .set_targets(vec![CheckTarget { check_settings: HealthCheck::default(), ..check_target(1) }]);
+        let streak = || fixture.checker.result_streak(BackendId(1)).unwrap();
+        sleep_ms(1300).await;
+        let first = streak().connection_overdue_since;
+        assert!(first.is_some());
+
+        *lock(&fixture.probe.check_duration) = Duration::from_millis(100);
+        fixture.probe.has_responding_hosts.store(has_responding_host, Ordering::SeqCst);
+        sleep_ms(1300).await;
+        assert_eq!(streak().consecutive_failures, 2);
+        assert_eq!(streak().connection_overdue_since, first.filter(|_| !has_responding_host));
+    }
 }
 
 #[tokio::test(start_paused = true)]
