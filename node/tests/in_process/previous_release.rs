@@ -15,6 +15,7 @@ use komainu_state::State;
 use komainu_state::encryption::ClusterKey;
 use komainu_state::formats::NEWEST_REPLICATION_FORMAT;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::every_change::{Step, every_kind_of_change};
 use crate::nodes::{TestCluster, free_address};
@@ -27,9 +28,13 @@ const PREVIOUS_FORMAT: u8 = NEWEST_REPLICATION_FORMAT - 1;
 fn previous_release_reads_the_store_after_every_kind_of_change() {
     for step in every_kind_of_change(&TestCluster::new(3).addresses) {
         println!("{} in a snapshot", step.kind);
+        if prevents_downgrade(&step.after) {
+            assert_previous_release_rejects(&step.after);
+            continue;
+        }
         assert_previous_release_reads(&step, snapshot_of(&step.after));
-        // The downgrade check replaces a newer command with a snapshot.
-        if step.command.encode()[0] <= PREVIOUS_FORMAT {
+        // The downgrade check replaces a newer command or snapshot with a snapshot of the current state.
+        if step.command.encode()[0] <= PREVIOUS_FORMAT && !prevents_downgrade(&step.before) {
             println!("{} in the log", step.kind);
             assert_previous_release_reads(&step, log_of(&step));
         }
@@ -53,6 +58,10 @@ fn previous_command_reads_and_changes_the_keywords_that_it_knows() {
     assert_contains(&run("export"), &["\"auto\"", "\"keep_if_reachable\""]);
     assert_contains(&run("service set web dead_backend=reset"), &["auto -> reset"]);
     assert_contains(&run("service set web6 dead_backend=keep"), &["keep_if_reachable -> keep"]);
+}
+
+fn prevents_downgrade(state: &State) -> bool {
+    state.describe_downgrade_obstacle(PREVIOUS_FORMAT).is_some()
 }
 
 fn snapshot_of(state: &State) -> StoreWrite {
@@ -81,14 +90,31 @@ fn log_of(step: &Step) -> StoreWrite {
     write
 }
 
-fn assert_previous_release_reads(step: &Step, write: StoreWrite) {
-    let state = &step.after;
+/// Returns a directory with the files of a node that has stored `write` and reached `state`.
+fn write_store(state: &State, write: &StoreWrite) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = directory.path().join("data");
-    store::open(&data_dir).unwrap().store.write(&write).unwrap();
+    store::open(&data_dir).unwrap().store.write(write).unwrap();
     let copy = StateCopy { cluster_id: state.members[0].raft_id, state: Arc::new(state.clone()) };
     store::save_last_good_state(&data_dir, &copy).unwrap();
+    directory
+}
 
+/// The previous release must stop, because it would otherwise lose the part that it does not know.
+fn assert_previous_release_rejects(state: &State) {
+    let directory = write_store(state, &snapshot_of(state));
+    let mut witness = Witness::start(directory.path(), state);
+    let exit_status = wait_for("the previous release to stop", || {
+        witness.process.try_wait().unwrap().ok_or_else(|| "it is still running".to_owned())
+    });
+    assert!(!exit_status.success());
+    let log = fs::read_to_string(directory.path().join("log")).unwrap();
+    assert_contains(&log, &[&format!("format {NEWEST_REPLICATION_FORMAT}"), "the store was not modified"]);
+}
+
+fn assert_previous_release_reads(step: &Step, write: StoreWrite) {
+    let state = &step.after;
+    let directory = write_store(state, &write);
     let witness = Witness::start(directory.path(), state);
     let status = wait_for("the previous release to apply its log", || {
         let metrics = witness.metrics().unwrap_or_default();
