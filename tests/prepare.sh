@@ -67,7 +67,9 @@ case $need in
     appliance)
         deploy/setup.sh appliance
         "${build[@]}" --bin vm
-        package=$(deploy/deb/build.sh target/debug/komainu target/appliance)
+        # The nodes join with the default timing, and an emulated CPU can be too slow for that with a debug build.
+        cargo build --release --package komainu-node --package komainu-tools --bin komainu
+        package=$(deploy/deb/build.sh target/release/komainu target/appliance)
         sudo=$([ "$(id -u)" = 0 ] || echo sudo)
         $sudo deploy/image/build.sh "$package" target/appliance bookworm
         ;;

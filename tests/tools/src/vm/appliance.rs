@@ -138,6 +138,13 @@ impl Appliance {
         Ok(codes)
     }
 
+    /// Returns the last lines that the daemon and systemd have logged for the unit on `host`, or why
+    /// they cannot be read.
+    pub fn journal_tail(&self, host: &Host) -> String {
+        let journal = self.run_shell(host, "sudo journalctl --unit komainu --lines 60 --no-pager");
+        journal.unwrap_or_else(|error| format!("{error:#}"))
+    }
+
     /// Runs a shell command on `host` over SSH and returns its standard output.
     ///
     /// # Errors

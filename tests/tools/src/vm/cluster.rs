@@ -179,6 +179,14 @@ impl VmCluster {
             let disks = appliance.create_disks(host, number, command)?;
             self.power_on_vm(host.name(), setup, None, disks)?;
         }
+        let result = self.join_appliances(&appliance, setup);
+        self.appliance = Some(appliance);
+        result
+    }
+
+    /// Joins the second VM and the witness to the first VM, and restarts the VMs' daemons with the timing of `setup`.
+    fn join_appliances(&self, appliance: &Appliance, setup: &VmClusterSetup) -> Result<()> {
+        let [lb1, lb2] = BALANCER_NAMES.map(|name| self.lab().host(name).clone());
         for host in [&lb1, &lb2] {
             appliance.wait_for_cloud_init(host)?;
         }
@@ -205,7 +213,6 @@ impl VmCluster {
         for host in [&lb1, &lb2] {
             appliance.run_shell(host, "sudo systemctl start komainu")?;
         }
-        self.appliance = Some(appliance);
         Ok(())
     }
 
@@ -381,11 +388,18 @@ impl VmCluster {
         (self.lab().host(name).ipv4_address(CLUSTER_SEGMENT), METRICS_PORT).into()
     }
 
-    /// Returns the last lines of the VMs' consoles and of the witness's log.
+    /// Returns the last lines of the VMs' consoles and journals, and of the witness's log.
     pub fn log_tails(&self) -> String {
         let mut text = String::new();
         for (name, machine) in &self.machines {
             let _ = writeln!(text, "---- console of {name}\n{}", machine.console_tail());
+            if let Some(appliance) = &self.appliance {
+                let _ = writeln!(
+                    text,
+                    "---- journal of {name}\n{}",
+                    appliance.journal_tail(self.lab().host(name))
+                );
+            }
         }
         text + &self.cluster.log_tails()
     }
