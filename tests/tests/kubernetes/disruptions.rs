@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
-use komainu_lab::traffic::http::RequestLoop;
+use komainu_lab::traffic::http::{RequestCounts, RequestLoop};
 use serde_json::json;
 
 use crate::fixture::{BALANCERS, MODE_ANNOTATION, Site, port, retry, service};
@@ -15,6 +15,33 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Two failed checks at intervals of 1 s with their jitter, the timeout of the second, and replication.
 const DETECTION_TIME: Duration = Duration::from_secs(4);
+/// The standby may not know a connection that is younger than this.
+const FLOW_SYNC_DELAY: Duration = Duration::from_millis(20);
+
+/// Sends requests to each VIP while `disrupt` runs. Returns the result of `disrupt`, and the counts of each VIP.
+fn count_requests<T>(
+    site: &mut Site,
+    vips: &[IpAddr],
+    what: &str,
+    disrupt: impl FnOnce(&mut Site) -> T,
+) -> (T, Vec<RequestCounts>) {
+    let start = |vip: &IpAddr| {
+        RequestLoop::start(site.bed.client(), (*vip, 80).into(), REQUEST_INTERVAL, REQUEST_TIMEOUT)
+    };
+    let clients: Vec<RequestLoop> = vips.iter().map(start).collect();
+    let result = disrupt(site);
+    sleep(DETECTION_TIME);
+    let all_counts: Vec<RequestCounts> = clients.into_iter().map(RequestLoop::stop).collect();
+    for (vip, counts) in vips.iter().zip(&all_counts) {
+        println!(
+            "{what}: {} of {} requests to {vip} failed",
+            counts.failed,
+            counts.failed + counts.success_count()
+        );
+        assert!(counts.success_count() > 10, "{what}: {counts:?}");
+    }
+    (result, all_counts)
+}
 
 /// Sends requests to each VIP while `disrupt` runs, and asserts that none fails.
 pub(crate) fn assert_unnoticed(
@@ -23,19 +50,28 @@ pub(crate) fn assert_unnoticed(
     what: &str,
     disrupt: impl FnOnce(&mut Site),
 ) {
-    let start = |vip: &IpAddr| {
-        RequestLoop::start(site.bed.client(), (*vip, 80).into(), REQUEST_INTERVAL, REQUEST_TIMEOUT)
-    };
-    let clients: Vec<RequestLoop> = vips.iter().map(start).collect();
-    disrupt(site);
-    sleep(DETECTION_TIME);
-    for (vip, counts) in vips.iter().zip(clients.into_iter().map(RequestLoop::stop)) {
-        println!(
-            "{what}: {} of {} requests to {vip} failed",
-            counts.failed,
-            counts.failed + counts.success_count()
-        );
-        assert!(counts.failed == 0 && counts.success_count() > 10, "{what}: {counts:?}");
+    let ((), all_counts) = count_requests(site, vips, what, disrupt);
+    assert!(all_counts.iter().all(|counts| counts.failed == 0), "{what}: {all_counts:?}");
+}
+
+/// Cuts the power of the owner during requests. Only a request whose connection it could not synchronise may fail.
+fn assert_power_loss_spares_synchronised_requests(site: &mut Site, vips: &[IpAddr]) {
+    let owner = site.owner();
+    let (unsynchronised, all_counts) = count_requests(site, vips, "power loss of the balancer", |site| {
+        sleep(Duration::from_secs(1));
+        let began = Instant::now();
+        site.bed.cluster.kill_daemon_and_monitor(&owner);
+        // The kernel forwards new connections until the cables are unplugged.
+        for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
+            site.bed.cluster.lab.unplug_cable(&owner, segment).unwrap();
+        }
+        let ended = Instant::now();
+        site.kill(&owner, "controller");
+        began - FLOW_SYNC_DELAY..ended
+    });
+    for counts in all_counts {
+        let is_excused = counts.first_failure_at.is_some_and(|begun| unsynchronised.contains(&begun));
+        assert_eq!(counts.failed, u64::from(is_excused), "{unsynchronised:?}: {counts:?}");
     }
 }
 
@@ -118,16 +154,8 @@ fn clients_of_the_local_policy_notice_only_the_power_loss_of_a_node() {
     // Komainu learns which nodes have a serving pod, but none of this is worth an event.
     assert_eq!(site.write_counts().1, writes_to_kubernetes);
 
-    let owner = site.owner();
     let connections = open_connections(site, vips);
-    assert_unnoticed(site, vips, "power loss of the balancer", |site| {
-        sleep(Duration::from_secs(1));
-        site.bed.cluster.kill_daemon_and_monitor(&owner);
-        site.kill(&owner, "controller");
-        for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-            site.bed.cluster.lab.unplug_cable(&owner, segment).unwrap();
-        }
-    });
+    assert_power_loss_spares_synchronised_requests(site, vips);
     assert_alive(connections);
     site.apply(&[service("late", "web", json!({}), json!({}))]);
     site.vip_probe((site.vips("late")[0], 80)).wait_until_served();
