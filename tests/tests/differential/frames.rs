@@ -77,6 +77,13 @@ fn random_tcp_flags(rng: &mut Rng) -> u8 {
     }
 }
 
+/// Returns the flags of a backend's reply. Refusals are frequent, because only those of an unanswered
+/// flow count as a failed handshake.
+fn random_reply_flags(rng: &mut Rng) -> u8 {
+    const RST_ACK: u8 = 0x14;
+    if rng.one_in_n_chance(8) { RST_ACK } else { random_tcp_flags(rng) }
+}
+
 /// Returns a client's sequence number. Most are equal or close to each other, as in one connection.
 fn random_sequence_number(rng: &mut Rng) -> u32 {
     // Connections wrap around soon after this number.
@@ -175,7 +182,7 @@ fn backend_reply(
             };
             let from = SocketAddr::new(backend.address, backend_or_service_port(rng, service, backend.port));
             let to = SocketAddr::new(to, 40_000 + rng.random_below(5) as u16);
-            let flags = random_tcp_flags(rng);
+            let flags = random_reply_flags(rng);
             return tcp_or_udp_frame(rng, (service.protocol, flags), from, to, port, super_frames);
         }
     }
@@ -189,7 +196,7 @@ fn backend_reply(
     if rng.one_in_n_chance(30) {
         from.set_port(from.port() ^ 1);
     }
-    let flags = random_tcp_flags(rng);
+    let flags = random_reply_flags(rng);
     tcp_or_udp_frame(rng, (forwarded.protocol, flags), from, forwarded.source, port, super_frames)
 }
 

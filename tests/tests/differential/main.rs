@@ -97,7 +97,8 @@ fn compare_ebpf_with_engine(hook: Hook) {
     for history in 0..cases.div_ceil(FRAMES_PER_SCENARIO) {
         // Each scenario has its own seed, which a failure message reports.
         let seed = seed.wrapping_add(history);
-        let mut rng = Rng::new(seed);
+        // Neighbouring seeds give one sequence, shifted by a value. Their scenarios would be nearly the same.
+        let mut rng = Rng::with_state(Rng::new(seed).next_u64());
         world.begin_scenario(seed, &mut rng);
         for n in 0..FRAMES_PER_SCENARIO {
             if n % FRAMES_PER_FORWARDING_PLAN == 0 {

@@ -96,9 +96,9 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
         Punt::Claim => facts.has_address_conflict,
         Punt::Ttl => facts.drop_reasons.contains(&Reason::TtlExceeded),
         // The program has checked the way to the former backend, and the engine's verdict is for the new one.
-        Punt::Neighbour | Punt::Redirect if facts.has_moved_connection => true,
+        Punt::Neighbour | Punt::Redirect | Punt::TooBig if facts.has_moved_connection => true,
         // A segment outside the flow's handshake belongs to an older connection, which may have another backend.
-        Punt::Neighbour | Punt::Redirect if facts.is_opening_in_changed_slot => true,
+        Punt::Neighbour | Punt::Redirect | Punt::TooBig if facts.is_opening_in_changed_slot => true,
         Punt::TooBig => facts.drop_reasons.contains(&Reason::TooBig),
         Punt::Neighbour => facts.next_hop_unresolved,
         Punt::Segment | Punt::Unsteady if facts.is_from_other_backend => facts.is_tracked,
