@@ -96,6 +96,15 @@ struct shared {
     struct punt_queue punt_queue;
 };
 
+/* For how long a CPU has seen a backend accept no connection (progress.h). */
+struct silence {
+    /* The lower half of the backend's counter `handshakes`, plus 1 so that an unused slot differs. */
+    u32 handshakes;
+    /* When a repeated SYN first found that value, in the unit of the SYN table. */
+    u32 since;
+};
+#define SILENCE_SLOTS 64
+
 /* Per-CPU counters and state. Each CPU writes only its own entry, so it needs no atomics. */
 struct cpu {
     struct tally;
@@ -104,7 +113,10 @@ struct cpu {
     u8 handshake_ticks[PENDING_HANDSHAKES];
     /* Takes the counts of further backends until a new CPU has got its array in `more_traffic`. */
     struct traffic uncounted;
-    u8 rest[BACKEND_COUNTERS_OFFSET - sizeof(struct tally) - PENDING_HANDSHAKES * (sizeof(u16) + sizeof(u8)) - sizeof(struct traffic)];
+    /* Backends that share a slot may not be found silent. */
+    struct silence silences[SILENCE_SLOTS];
+    u8 rest[BACKEND_COUNTERS_OFFSET - sizeof(struct tally) - PENDING_HANDSHAKES * (sizeof(u16) + sizeof(u8)) - sizeof(struct traffic) -
+            SILENCE_SLOTS * sizeof(struct silence)];
     struct traffic backends[INITIAL_BACKEND_COUNTERS];
 };
 

@@ -213,7 +213,8 @@ INLINE int forward_hashed(context *ctx, int v6, struct shared *c, struct cpu *me
     int verdict = check_egress(c, in, hop, out, size.largest + b->mtu_reduction, routed, 0);
     if (unlikely(verdict))
         return verdict;
-    if (unlikely(is_syn(p)) && r->flags & ENTRY_HAS_PASSIVE_CHECKS && (routed || has_payload(p)) && record_untracked_syn(hash, has_payload(p), now))
+    if (unlikely(is_syn(p)) && r->flags & ENTRY_HAS_PASSIVE_CHECKS && (routed || has_payload(p)) &&
+        record_untracked_syn(hash, has_payload(p), now, number))
         return punt(in, PUNT_HANDSHAKE);
     if (!routed && likely(p->protocol == PROTO_TCP))
         observe_direct_handshake(me, p, hash, number, now);

@@ -13,9 +13,13 @@
 
 /* The limit on punted signs of a failed handshake, as a multiple of `config.refusals`. */
 #define FAILURE_PUNTS_PER_REFUSAL 16
-/* The limit for a repeated SYN is lower. Clients that a full listen queue has turned away repeat their SYNs
- * together. If the engine sends those one by one, only a queue's length of them gets in each time. */
+/* The limit for a repeated SYN is lower, unless its backend is silent or excluded. Clients that a full listen
+ * queue has turned away repeat their SYNs together. If the engine sends those one by one, only a queue's length
+ * of them gets in each time. */
 #define REPEATED_SYN_PUNTS_PER_REFUSAL 1
+/* A backend is silent if it accepts nothing for this long after a repeated SYN. Clients wait at least a second
+ * before the next one. */
+#define SILENCE_NS 750000000
 
 INLINE int has_payload(const struct packet *p)
 {
@@ -48,13 +52,31 @@ INLINE int may_punt_failure(void)
     return take_failure_punt(FAILURE_PUNTS_PER_REFUSAL);
 }
 
-/* Returns whether this CPU may punt a repeated SYN of the flow `f`, whose backend has not answered. */
-__attribute__((noinline)) int may_punt_repeated_syn(const struct flow *f)
+/* Records that a SYN for the backend `number` was repeated. Returns the limit on punting it. */
+__attribute__((noinline)) int limit_for_repeated_syn(u32 number)
 {
     u32 zero = 0;
     struct shared *c = map_lookup(&shared, &zero);
-    struct backend *b = c && f ? backend_at(c, f->backend) : 0;
-    return take_failure_punt(b && READ_ONCE(b->flags) & BACKEND_EXCLUDED ? FAILURE_PUNTS_PER_REFUSAL : REPEATED_SYN_PUNTS_PER_REFUSAL);
+    struct backend *b = c ? backend_at(c, number) : 0;
+    if (b && READ_ONCE(b->flags) & BACKEND_EXCLUDED)
+        return FAILURE_PUNTS_PER_REFUSAL;
+    struct cpu *me = this_cpu();
+    if (!me)
+        return REPEATED_SYN_PUNTS_PER_REFUSAL;
+    u32 handshakes = traffic_of(me, number)->handshakes + 1, now = me->clock.now >> SYN_TIME_SHIFT;
+    OPAQUE(number);
+    struct silence *s = &me->silences[number & (SILENCE_SLOTS - 1)];
+    if (s->handshakes != handshakes) {
+        s->handshakes = handshakes;
+        s->since = now;
+    }
+    return now - s->since >= SILENCE_NS >> SYN_TIME_SHIFT ? FAILURE_PUNTS_PER_REFUSAL : REPEATED_SYN_PUNTS_PER_REFUSAL;
+}
+
+/* Returns whether this CPU may punt a repeated SYN of the flow `f`, whose backend has not answered. */
+INLINE int may_punt_repeated_syn(const struct flow *f)
+{
+    return take_failure_punt(limit_for_repeated_syn(f->backend));
 }
 
 /* Returns whether a flow's state word shows a SYN to which the backend has sent nothing. */
@@ -180,9 +202,9 @@ INLINE u64 *syn_table_entry(struct shared *c, u32 hash, u32 has_data)
     return &c->syns[at & (SYN_TABLE_LEN - 1)];
 }
 
-/* Records the SYN of an untracked connection. Returns whether it repeats an unanswered SYN and must
+/* Records the SYN of an untracked connection to the backend `number`. Returns whether it repeats an unanswered SYN and must
  * be punted. */
-__attribute__((noinline)) int record_untracked_syn(u32 hash, u32 has_data, u64 now)
+__attribute__((noinline)) int record_untracked_syn(u32 hash, u32 has_data, u64 now, u32 number)
 {
     u32 zero = 0;
     struct shared *c = map_lookup(&shared, &zero);
@@ -190,7 +212,7 @@ __attribute__((noinline)) int record_untracked_syn(u32 hash, u32 has_data, u64 n
         return 0;
     u64 *entry = syn_table_entry(c, hash, has_data), tag = hash | 1;
     if (READ_ONCE(*entry) >> 32 == tag)
-        return !has_data && take_failure_punt(REPEATED_SYN_PUNTS_PER_REFUSAL);
+        return !has_data && take_failure_punt(limit_for_repeated_syn(number));
     WRITE_ONCE(*entry, tag << 32 | (u32)(now >> SYN_TIME_SHIFT));
     return 0;
 }

@@ -34,8 +34,9 @@ const MOVE_MEMORY: Duration = Duration::from_secs(8);
 /// A SYN that is repeated sooner than this is a duplicate from the network, and its answer may be on
 /// the way.
 pub(super) const MIN_SYN_RETRANSMISSION_TIME: Duration = Duration::from_millis(250);
-/// An untracked connection has no count of its SYNs. Clients first repeat a SYN after a second, so one
-/// that comes after this multiple of [`MIN_SYN_RETRANSMISSION_TIME`] is at least the third.
+/// An untracked connection has no count of its SYNs, and the eBPF program does not punt every repeated SYN.
+/// Clients first repeat a SYN after a second, so a SYN that comes after this multiple of
+/// [`MIN_SYN_RETRANSMISSION_TIME`] is at least the third.
 const THIRD_SYN_TIME_FACTOR: u32 = 6;
 
 pub(super) const TCP_SEQ_OFFSET: usize = 4;

@@ -19,7 +19,7 @@ use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 
 use crate::build::{self, AddressRole, GROUP_IDS, SERVICE_MAC};
-use crate::conversations::{CONFIRM, CONVERSATIONS, OPEN, Step, count_responses};
+use crate::conversations::{ACCEPT, CONFIRM, CONVERSATIONS, OPEN, Step, count_responses};
 use crate::network::{DATA_PATH_PORTS, SimulatedNextHops, port_config, write_next_hops};
 
 /// Each CPU has its own event ring and table of pending handshakes, because a client's packets arrive on one CPU.
@@ -160,6 +160,38 @@ fn connections_that_end_without_a_response_count_as_dropped() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn burst_of_repeated_syns_is_punted_only_if_its_backend_is_silent() {
+    /// The maximum number of punts per timer tick for a silent backend, if `Config::refusals` is 1.
+    const BURST: u32 = 16;
+    const RETRANSMISSION_TIME: Duration = Duration::from_secs(1);
+    stay_on_this_cpu();
+    for (hook, mode) in [(Hook::Tc, Mode::Nat), (Hook::Xdp, Mode::NatTransparent)] {
+        let mut path = OneBackend::new(hook);
+        path.program.maps().set_closed_port_packet_limit(1);
+        path.serve(mode, false, |service| service.passive_checks = true);
+        let punts_of_burst = |path: &mut OneBackend| {
+            let before = path.punted_frames;
+            (0..BURST).for_each(|connection| _ = path.send(OPEN, connection, path.client_side(connection)));
+            path.punted_frames - before
+        };
+        punts_of_burst(&mut path);
+        punts_of_burst(&mut path);
+        std::thread::sleep(RETRANSMISSION_TIME);
+        assert_eq!(punts_of_burst(&mut path), u64::from(BURST), "{mode:?}");
+
+        // A backend with a full listen queue still accepts some connections.
+        let backend_side = path.send(OPEN, BURST, path.client_side(BURST));
+        path.send(ACCEPT, BURST, backend_side);
+        std::thread::sleep(RETRANSMISSION_TIME);
+        let began = Instant::now();
+        let punts = punts_of_burst(&mut path);
+        // A timer tick lasts at least a millisecond.
+        let most_ticks = began.elapsed().as_millis() as u64 + 2;
+        assert!(punts <= most_ticks, "{mode:?}: {punts} punts in at most {most_ticks} ticks");
     }
 }
 

@@ -96,8 +96,12 @@ fn connections_that_a_backend_does_not_accept_move_and_survive_a_failover() {
         let bed = &bed;
         targets
             .map(|(_, family, port)| scope.spawn(move || open(bed, family, port)))
-            .map(|t| t.join().unwrap().unwrap())
+            .map(|t| t.join().unwrap())
     });
+    let failed_attempts =
+        || bed.cluster.run_cli_and_parse_json::<serde_json::Value>("wit", &["failures", "--limit", "1000"]);
+    let connections =
+        connections.map(|opened| opened.unwrap_or_else(|error| panic!("{error}: {:?}", failed_attempts())));
 
     // The repaired backends would get these connections if the new owner hashed them again.
     ["be1", "bi1"].iter().for_each(|name| bed.backends.get_mut(*name).unwrap().restart().unwrap());

@@ -38,6 +38,9 @@ impl Pipeline {
         self.moved_connections.expire(cx.now);
         let seq = bytes::read_u32(frame, ip.l4_offset + TCP_SEQ_OFFSET);
         let mut target = self.take_awaited_backend(&key);
+        if target.is_none() && kind == SynKind::Plain && sees_answers(cx, service) {
+            target = self.backend_of_interrupted_move(&key, seq);
+        }
         if target.is_none()
             && let Some(attempt) = self.find_unanswered_attempt(cx, (service, index), key, kind)
         {
@@ -60,6 +63,15 @@ impl Pipeline {
         self.moved_connections.by_key.get_mut(key)?.awaits_syn_for.take()
     }
 
+    /// Returns the ID of the backend to which a connection has moved, if the client's reset has closed the flow
+    /// before that backend has answered. The reset can arrive after the SYN that the client sent next.
+    fn backend_of_interrupted_move(&self, key: &FlowKey, seq: u32) -> Option<u32> {
+        self.moved_connections.by_key.get(key).filter(|moved| moved.syn_sequence_number == seq)?;
+        let flow = self.flows.flow_table.get(self.flows.flow_table.find(key)?);
+        let is_interrupted = flow.state() == State::Closed && !flow.has_backend_responded();
+        is_interrupted.then(|| self.flows.service_and_backend_states.backend_id(flow.backend_state_index))
+    }
+
     /// Returns the earlier attempt that a SYN repeats, if its backend is not accepting it.
     fn find_unanswered_attempt(
         &mut self,
@@ -72,7 +84,7 @@ impl Pipeline {
         let may_have_flow = states.service(key.service).tracked_flows > 0;
         let flow = may_have_flow.then(|| self.flows.flow_table.find(&key)).flatten();
         let sees_answers = sees_answers(cx, service);
-        let (backend_state_index, age, is_third) = match flow.map(|id| self.flows.flow_table.get(id)) {
+        let (backend_state_index, age, was_repeated) = match flow.map(|id| self.flows.flow_table.get(id)) {
             Some(flow) if flow.is_unanswered() => {
                 (flow.backend_state_index, cx.now.since(flow.last_seen()), flow.marks().is_syn_repeated())
             }
@@ -86,8 +98,7 @@ impl Pipeline {
                     return None;
                 }
                 let backend = backend_if_alive(service, slot.current_backend)?;
-                let is_third = age >= self.min_syn_retransmission_time * THIRD_SYN_TIME_FACTOR;
-                (states.backend_state_index(index, backend), age, is_third)
+                (states.backend_state_index(index, backend), age, false)
             }
             _ => return None,
         };
@@ -95,6 +106,7 @@ impl Pipeline {
         if let Some(id) = flow {
             self.flows.flow_table.marks_mut(id).set_syn_repeated();
         }
+        let is_third = was_repeated || age >= self.min_syn_retransmission_time * THIRD_SYN_TIME_FACTOR;
         let is_not_accepting = is_excluded || sees_answers && is_third;
         (age >= self.min_syn_retransmission_time && is_not_accepting).then_some(FailedAttempt {
             service_index: index,

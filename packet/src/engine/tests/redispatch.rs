@@ -146,6 +146,25 @@ fn client_is_prompted_to_repeat_its_syn_and_its_reset_does_not_undo_the_move() {
 }
 
 #[test]
+fn reset_that_arrives_after_the_repeated_syn_costs_the_connection_no_move() {
+    for (service, v6) in every_case() {
+        let mut node = TestNode::new(vec![service.clone()]);
+        let refusing = send_syn(&mut node, v6, 5000);
+        refuse(&mut node, &refusing);
+        let silent = send_syn(&mut node, v6, 5000);
+        node.send_frame(&segment(v6, 5000, RST));
+
+        node.advance_seconds(1);
+        assert_eq!(send_syn(&mut node, v6, 5000).dst, silent.dst, "{service:?}");
+        node.advance_seconds(1);
+        send_syn(&mut node, v6, 5000);
+        node.advance_seconds(1);
+        let third = send_syn(&mut node, v6, 5000);
+        assert!(![refusing.dst, silent.dst].contains(&third.dst), "{service:?}");
+    }
+}
+
+#[test]
 fn unreachable_backend_loses_the_connection() {
     for (service, v6) in every_case() {
         let mut node = TestNode::new(vec![service]);
@@ -170,6 +189,16 @@ fn connection_moves_at_its_third_syn_and_the_late_answer_is_dropped() {
         assert_ne!(second.dst, first.dst, "{service:?}");
         assert!(!is_forwarded(&reply(&mut node, &first, SYN_ACK, 0)), "{service:?}");
         assert!(is_forwarded(&reply(&mut node, &second, SYN_ACK, 0)));
+    }
+}
+
+#[test]
+fn connection_moves_at_its_third_syn_even_if_the_second_was_not_punted() {
+    for (service, v6) in every_case() {
+        let mut node = TestNode::new(vec![service.clone()]);
+        let first = send_syn(&mut node, v6, 5000);
+        node.advance_seconds(2);
+        assert_ne!(send_syn(&mut node, v6, 5000).dst, first.dst, "{service:?}");
     }
 }
 
