@@ -130,20 +130,27 @@ fn address_of_a_node_is_rejected_as_a_vip() {
     let base = standard_web_cluster_config(&bed.cluster.lab).to_toml();
     let (own, peer) =
         (bed.host("lb1").ipv4_address(SERVICE_SEGMENT), bed.cluster.cluster_address("lb2").ip());
-    for (address, words) in
-        [(own, "node lb1 has it on its interface eth0"), (peer, "node lb2 uses it for cluster traffic")]
-    {
+    let apply = |address: std::net::IpAddr, options: &[&str]| {
         let group = format!("[[group]]\nname = \"own\"\nvips = [\"{address}\"]\n");
         let path = write_lab_file(&bed, "own.toml", &format!("{group}{base}"));
-        for args in [&["apply", "-f", &path][..], &["apply", "--dry-run", "-f", &path]] {
-            let output = bed.cluster.run_cli_on_node("lb1", args).unwrap();
-            assert_eq!(output.status.code(), Some(1), "{output:?}");
-            assert!(
-                output.stderr.contains(words) && output.stderr.contains("not assigned to any machine"),
-                "{output:?}"
-            );
-        }
+        let args = [&["apply", "-f", &path], options].concat();
+        bed.cluster.run_cli_on_node("lb1", &args).unwrap()
+    };
+    for (output, words) in [
+        (apply(own, &[]), "node lb1 has it on its interface eth0"),
+        (apply(peer, &[]), "node lb2 has it on its interface eth2"),
+        (apply(peer, &["--dry-run"]), "node lb2 uses it for cluster traffic"),
+    ] {
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(output.stderr.contains(words), "{output:?}");
+        assert!(output.stderr.contains("not assigned to any machine"), "{output:?}");
     }
+    // An address on an interface may be keepalived's VIP, so a dry run shows the change with a warning.
+    let preview = apply(own, &["--dry-run"]);
+    assert_eq!(preview.status.code(), Some(0), "{preview:?}");
+    assert!(preview.stderr.contains("in use by node lb1 (on its interface eth0)"), "{preview:?}");
+    assert!(preview.stderr.contains("would be rejected"), "{preview:?}");
+
     let owner = bed.wait_for_owner();
     let clash = |bed: &TestBed| bed.cluster.status(&owner).unwrap().has_warning("address_on_interface");
     assert!(!clash(&bed));

@@ -1,6 +1,7 @@
 //! A node still sends heartbeats but cannot vote, and then something else fails.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::HTTP_PORT;
@@ -12,6 +13,9 @@ use komainu_tests::{RESPONSE_TIMEOUT, vip};
 
 use super::delay_line::DelayLine;
 use super::fixture::{Kind, Site, WITNESS, cluster_config};
+
+/// How long the leader must not change. A leader normally transfers the leadership to a new owner after 2 s.
+const STABLE_LEADER_PERIOD: Duration = Duration::from_secs(6);
 
 #[test]
 #[ignore = "long"]
@@ -103,11 +107,24 @@ fn leader_whose_program_fails_hands_over_behind_a_partition() {
     let (owner, standby) = (site.owner.clone(), site.standby.clone());
     site.bed.cluster.lab.partition(&owner, &standby, CLUSTER_SEGMENT).unwrap();
     site.wait_for_warning(&owner, "node_unreachable");
+    let status =
+        site.wait_for_status(&standby, "leader_unreachable", |s| s.has_warning("leader_unreachable"));
+    assert!(!status.has_warning("group_without_owner"), "{:?}", status.warnings);
+
     site.survive("the balancers are cut apart, the owner's program stops", |site| {
         site.programs.iter_mut().find(|program| program.name() == owner).unwrap().kill();
     });
-    let status = site.wait_for_status(&owner, "leader_unreachable", |s| s.has_warning("leader_unreachable"));
-    assert!(!status.has_warning("group_without_owner"), "{:?}", status.warnings);
+
+    // The witness reaches both balancers, so it remains the leader, and the former owner can follow it.
+    site.wait_for_status(&owner, "the new owner", |s| s.groups[0].owner.as_ref() == Some(&standby));
+    let end = Instant::now() + STABLE_LEADER_PERIOD;
+    while Instant::now() < end {
+        let status = site.bed.cluster.status(&owner).unwrap();
+        let witness = status.cluster.members.iter().find(|member| member.name == WITNESS).unwrap();
+        assert_eq!(status.cluster.leader, Some(witness.id));
+        assert!(!status.has_warning("leader_unreachable"), "{:?}", status.warnings);
+        assert!(!status.has_warning("group_without_owner"), "{:?}", status.warnings);
+    }
 }
 
 #[test]
