@@ -20,10 +20,8 @@ const ENGINE_THREAD_NAME: &str = "komainu-lane";
 /// Detaches the eBPF program from `eth0`, as `bpftool link detach` does. If the program is a
 /// `clsact` filter, deletes the qdisc instead.
 pub fn detach_ebpf_program(host: &Host) {
-    let namespace = host.run_in_namespace(|| fs::metadata("/proc/thread-self/ns/net")).unwrap().ino();
-    let directory = Path::new("/sys/fs/bpf/komainu").join(format!("net-{namespace}"));
-    match ["eth0-xdp", "eth0-tc"].iter().map(|name| directory.join(name)).find(|pin| pin.exists()) {
-        Some(pin) => detach_pinned_link(&pin),
+    match OpenLink::of_ebpf_program(host) {
+        Some(link) => link.detach(),
         None => {
             let delete = || Command::new("tc").args(["qdisc", "del", "dev", "eth0", "clsact"]).status();
             assert!(host.run_in_namespace(delete).unwrap().success());
@@ -31,19 +29,42 @@ pub fn detach_ebpf_program(host: &Host) {
     }
 }
 
-fn detach_pinned_link(pin: &Path) {
-    let path = CString::new(pin.as_os_str().as_bytes()).unwrap();
-    let attributes = [path.as_ptr() as u64, 0];
-    // SAFETY: the attributes start with the address of the path, which outlives the call.
-    let fd =
-        unsafe { libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, &raw const attributes, size_of_val(&attributes)) };
-    assert!(fd >= 0, "failed to open {}: {}", pin.display(), Error::last_os_error());
-    // SAFETY: the kernel has just returned this descriptor, so nothing else owns it.
-    let link = unsafe { OwnedFd::from_raw_fd(fd as i32) };
-    let fd = link.as_raw_fd();
-    // SAFETY: the only attribute of this command is the descriptor of the link.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, BPF_LINK_DETACH, &raw const fd, size_of_val(&fd)) };
-    assert_eq!(result, 0, "failed to detach {}: {}", pin.display(), Error::last_os_error());
+/// A second descriptor for a BPF link, such as `bpftool` or a child between `fork` and `exec` holds. The link stays
+/// attached while it is open, unless the link's owner detaches it explicitly.
+#[derive(Debug)]
+pub struct OpenLink(OwnedFd);
+
+impl OpenLink {
+    /// Opens the pinned link of the eBPF program on `eth0`. Returns `None` if the data path has no link.
+    pub fn of_ebpf_program(host: &Host) -> Option<OpenLink> {
+        let namespace = host.run_in_namespace(|| fs::metadata("/proc/thread-self/ns/net")).unwrap().ino();
+        let directory = Path::new("/sys/fs/bpf/komainu").join(format!("net-{namespace}"));
+        let pin = ["eth0-xdp", "eth0-tc"].iter().map(|name| directory.join(name)).find(|pin| pin.exists())?;
+        let path = CString::new(pin.as_os_str().as_bytes()).unwrap();
+        let attributes = [path.as_ptr() as u64, 0];
+        // SAFETY: the attributes start with the address of the path, which outlives the call.
+        let fd = unsafe {
+            libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, &raw const attributes, size_of_val(&attributes))
+        };
+        assert!(fd >= 0, "failed to open {}: {}", pin.display(), Error::last_os_error());
+        // SAFETY: the kernel has just returned this descriptor, so nothing else owns it.
+        Some(OpenLink(unsafe { OwnedFd::from_raw_fd(fd as i32) }))
+    }
+
+    /// Returns whether the link still attaches its program to an interface.
+    pub fn is_attached(&self) -> bool {
+        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.0.as_raw_fd())).unwrap();
+        let ifindex = info.lines().find_map(|line| line.strip_prefix("ifindex:")).unwrap();
+        ifindex.trim() != "0"
+    }
+
+    fn detach(&self) {
+        let fd = self.0.as_raw_fd();
+        // SAFETY: the only attribute of this command is the descriptor of the link.
+        let result =
+            unsafe { libc::syscall(libc::SYS_bpf, BPF_LINK_DETACH, &raw const fd, size_of_val(&fd)) };
+        assert_eq!(result, 0, "failed to detach the link: {}", Error::last_os_error());
+    }
 }
 
 /// A daemon's engine thread that is stopped with ptrace(2). A signal would stop the whole process.

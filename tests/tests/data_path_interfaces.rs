@@ -17,7 +17,7 @@ use komainu_packet::lane::user_space::{AfPacketConfig, AfPacketDataPath, Severit
 use komainu_packet::lane::{Counters, DataPathError, DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID, LeaseRenewer};
-use komainu_tests::data_path_faults::detach_ebpf_program;
+use komainu_tests::data_path_faults::{OpenLink, detach_ebpf_program};
 
 const UDP_SERVICE_PORT: u16 = 5353;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -219,12 +219,35 @@ fn stopped_data_path_forwards_nothing_and_reports_an_error(kind: DataPathKind) {
     let fixture = UdpFixture::start(&lab, kind);
     wait_until("traffic", || fixture.delivers_datagram());
     let before = fixture.data_path.counters();
+    let _link = OpenLink::of_ebpf_program(lab.host("lb1"));
     fixture.data_path.stop();
     fixture.data_path.stop();
     assert!(!fixture.delivers_datagram());
     assert!(fixture.data_path.check_forwarding_health().is_err());
     assert!(fixture.data_path.install_plan(data_path::plan_without_services(2, &[], &[], &[])).is_err());
     assert_eq!(fixture.data_path.counters().events.len(), before.events.len());
+}
+
+/// A leftover program has no lease, so it drops the VIPs' traffic for as long as it is attached.
+#[test]
+fn leftover_program_is_detached_although_its_link_is_still_open() {
+    // The successor `None` stands for the command that cleans up after a dead daemon.
+    for successor in [Some(DataPathKind::Tc), Some(DataPathKind::AfPacket), None] {
+        let lab = build_lab();
+        let _leftover = data_path::start_data_path(&lab, "lb1", DataPathKind::Xdp, default_config()).unwrap();
+        let link = OpenLink::of_ebpf_program(lab.host("lb1")).unwrap();
+        assert!(link.is_attached());
+        let _successor = lab.host("lb1").run_in_namespace(|| match successor {
+            Some(kind) => {
+                Some(komainu_packet::lane::start_data_path_of_kind(kind, default_config()).unwrap())
+            }
+            None => {
+                assert_ne!(kernel::remove_abandoned_programs().unwrap(), 0);
+                None
+            }
+        });
+        assert!(!link.is_attached(), "{successor:?}");
+    }
 }
 
 /// Kernels before 6.6 do not support BPF links (tcx) at the tc hook.

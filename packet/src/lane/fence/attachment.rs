@@ -147,7 +147,7 @@ fn attach_pinned_link(
         link.replace_program(program)?;
         return Ok(link);
     }
-    pins::unlink(&pin)?;
+    pins::remove_link(&pin)?;
     // This fails if the main program is not attached to this hook.
     let behind_main_program = watcher
         .data_path_program_id()
@@ -159,11 +159,8 @@ fn attach_pinned_link(
 
 fn remove_pinned_link(ifindex: u32, direction: Direction) -> bool {
     let Ok(pin) = pins::fence_pin_path(ifindex, direction) else { return false };
-    let Ok(link) = BpfLink::open_pinned(&pin) else { return false };
-    // The link is already detached if its interface is gone.
-    let _ = link.detach();
-    let is_removed = pins::unlink(&pin).unwrap_or(false);
-    if let Some(directory) = pin.parent() {
+    let is_removed = pins::remove_link(&pin).unwrap_or(false);
+    if is_removed && let Some(directory) = pin.parent() {
         pins::remove_empty_directories(directory);
     }
     is_removed

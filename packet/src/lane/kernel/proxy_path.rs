@@ -65,7 +65,7 @@ impl ProxyPath {
     pub(super) fn detach(&mut self, port: Port) {
         if let Some(redirect) = self.redirects[port.index()].take() {
             self.maps.set_proxy_redirect(port, false);
-            redirect.detach();
+            drop(redirect);
         }
     }
 

@@ -173,9 +173,7 @@ impl EbpfFastPathManager {
         // Detach first, because the new link reuses the pin's path, and a tcx hook accepts each
         // program only once.
         self.detach_proxy_path(port);
-        if let Some(attached) = self.attached_programs[p].take() {
-            attached.detach();
-        }
+        self.attached_programs[p] = None;
         let Some(name) = &self.interface_names[p] else { return Ok(()) };
         let program = self.program.program_fd().map_err(|e| e.to_string())?;
         let attached = AttachedProgram::new(

@@ -20,7 +20,7 @@ use crate::netlink::{self, AttachedXdpMode};
 /// driver.
 pub const XDP_GENERIC_MODE: &str = "generic";
 
-/// An eBPF program that is attached to an interface. Dropping this value detaches it.
+/// An eBPF program that is attached to an interface. Dropping this value detaches it at once.
 #[derive(Debug)]
 pub struct AttachedProgram {
     ifindex: u32,
@@ -68,7 +68,7 @@ impl AttachedProgram {
                 AttachMethod::Link { link: Arc::new(link), pin_path: pin, attach_point: point }
             }
             None => {
-                pins::unlink(&pin).map_err(refused("failed to remove an old BPF link"))?;
+                pins::remove_link(&pin).map_err(refused("failed to remove an old BPF link"))?;
                 let created = if links { create_link(hook, program, name, ifindex)? } else { None };
                 match created {
                     Some((link, point)) => {
@@ -94,7 +94,7 @@ impl AttachedProgram {
             }
         };
         // Remove any link that an earlier process left at the other hook.
-        pins::unlink(&other).map_err(refused("failed to remove the BPF link of another data path"))?;
+        pins::remove_link(&other).map_err(refused("failed to remove the BPF link of another data path"))?;
         // There is usually no filter to remove.
         let _ = traffic_control::detach_proxy_filter(ifindex);
         Ok(AttachedProgram::watch(how, hook, ProgramRole::DataPath, name, ifindex, watcher))
@@ -156,14 +156,6 @@ impl AttachedProgram {
         self.state.needs_repair()
     }
 
-    /// Detaches the program at once, so that it can be attached to the same hook again.
-    pub fn detach(self) {
-        if let AttachMethod::Link { link, .. } = &self.method {
-            // The link may already be detached.
-            let _ = link.detach();
-        }
-    }
-
     /// Returns the interface index.
     pub fn ifindex(&self) -> u32 {
         self.ifindex
@@ -183,10 +175,12 @@ impl AttachedProgram {
 impl Drop for AttachedProgram {
     fn drop(&mut self) {
         match &self.method {
-            AttachMethod::Link { pin_path: pin, .. } => {
+            AttachMethod::Link { link, pin_path: pin, .. } => {
                 if let Err(e) = pins::unlink(pin) {
                     tracing::warn!(pin = %pin.display(), error = %e, "failed to remove the pinned BPF link");
                 }
+                // The link may already be detached.
+                let _ = link.detach();
                 if let Some(directory) = pin.parent() {
                     pins::remove_empty_directories(directory);
                 }

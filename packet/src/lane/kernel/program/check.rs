@@ -450,8 +450,9 @@ pub fn remove_abandoned_programs() -> Result<usize, String> {
     remove_abandoned_vips().map_err(|e| format!("failed to remove the VIPs of a dead daemon: {e}"))?;
     let mut removed = 0;
     for pin in find_abandoned_pins()? {
-        removed +=
-            usize::from(pins::unlink(&pin).map_err(|e| format!("failed to remove {}: {e}", pin.display()))?);
+        removed += usize::from(
+            pins::remove_link(&pin).map_err(|e| format!("failed to remove {}: {e}", pin.display()))?,
+        );
     }
     if let Ok(directory) = pins::namespace_pin_directory() {
         pins::remove_empty_directories(&directory);

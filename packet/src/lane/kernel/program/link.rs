@@ -176,7 +176,8 @@ impl BpfLink {
         unsafe { bpf_syscall_fd(LINK_CREATE, &mut attributes) }.map(BpfLink)
     }
 
-    /// Detaches the program at once. Removing the link's pin would detach it only later.
+    /// Detaches the program at once. Removing the pin and closing the link would detach it only later, because
+    /// another process may have the link open, such as a child between `fork` and `exec`.
     ///
     /// # Errors
     /// The bpf(2) call failed.

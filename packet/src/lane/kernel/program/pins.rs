@@ -144,8 +144,7 @@ pub fn abandoned_pins() -> io::Result<Vec<PathBuf>> {
     Ok(pinned.into_iter().map(|pin| pin.path()).filter(is_abandoned).collect())
 }
 
-/// Removes the pins of both hooks for `interfaces` in this namespace. Returns the number of links
-/// removed.
+/// Removes the pinned links of both hooks for `interfaces` in this namespace. Returns their number.
 ///
 /// # Errors
 /// unlink(2) failed.
@@ -154,7 +153,7 @@ pub fn remove_pins(interfaces: &[&str]) -> io::Result<usize> {
     let mut removed = 0;
     for interface in interfaces {
         for hook in [Hook::Xdp, Hook::Tc] {
-            removed += usize::from(unlink(&link_pin_path(&directory, interface, hook))?);
+            removed += usize::from(remove_link(&link_pin_path(&directory, interface, hook))?);
         }
     }
     remove_empty_directories(&directory);
@@ -169,7 +168,21 @@ pub fn has_pinned_link(interfaces: &[&str]) -> bool {
         .any(|i| [Hook::Xdp, Hook::Tc].iter().any(|hook| link_pin_path(&directory, i, *hook).exists()))
 }
 
-/// Removes a pinned BPF link and returns whether it existed.
+/// Removes the pin at `path`, and detaches its link at once. Returns whether the pin existed.
+///
+/// # Errors
+/// The same as for [`unlink`].
+pub fn remove_link(path: &Path) -> io::Result<bool> {
+    let link: Option<BpfLink> = BpfLink::open_pinned(path).ok();
+    let existed: bool = unlink(path)?;
+    if let Some(link) = link {
+        // The link is already detached if its interface is gone.
+        let _ = link.detach();
+    }
+    Ok(existed)
+}
+
+/// Removes a pin and returns whether it existed. Its link stays attached until the last descriptor is closed.
 ///
 /// # Errors
 /// unlink(2) failed for a reason other than a missing file.
