@@ -14,9 +14,12 @@ use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::traffic::http;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_lab::traffic::set_realtime_priority;
 use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, StandardTopology, addr};
+use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+use nix::unistd::Pid;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -275,4 +278,34 @@ fn process_runs_in_its_host_namespace_and_is_killed_on_drop() {
     let dir = lab.dir().to_owned();
     drop(lab);
     assert!(!dir.exists());
+}
+
+/// A claim that the monitor has not read yet could be that of a second owner.
+#[test]
+fn vip_monitor_reports_claims_although_its_capture_waits_for_a_cpu() {
+    const CLAIMS: u8 = 30;
+    let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
+    let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+    lab.host("lb1").add_address(SERVICE_SEGMENT, vip, 24).unwrap();
+    let since = Instant::now();
+    let (claimants, log) = lab.host("lb1").run_in_namespace(|| {
+        // The capture inherits this CPU, and runs only while this thread sleeps.
+        let mut cpus = CpuSet::new();
+        cpus.set(sched_getcpu().unwrap()).unwrap();
+        sched_setaffinity(Pid::from_raw(0), &cpus).unwrap();
+        let watch = VipMonitor::start(&lab, &[vip], Duration::ZERO).unwrap();
+        set_realtime_priority();
+        // A datagram to an unused address causes an ARP request that has the VIP as its sender.
+        let socket = UdpSocket::bind((vip, 0)).unwrap();
+        let claim = |number: u8| {
+            let unused = addr::service_segment_addresses(200 + number)[0];
+            socket.send_to(b"x", (unused, 9)).unwrap();
+        };
+        claim(0);
+        let claimants = watch.hosts_claiming_vip_since(vip, since);
+        (1..CLAIMS).for_each(claim);
+        (claimants, watch.stop())
+    });
+    let is_complete = log.claims.len() >= usize::from(CLAIMS);
+    assert!(is_complete && claimants.contains("lb1"), "{} claims, {claimants:?}", log.claims.len());
 }

@@ -42,6 +42,7 @@ pub struct Tap {
     // the converted times wrong, but does not reorder the frames.
     monotonic_and_wall_clock_pair: (Instant, SystemTime),
     buffer: Vec<u8>,
+    read_until: Instant,
 }
 
 /// The timeout of one [`Tap::next_frame`] call. It lets the caller check regularly for a stop
@@ -70,7 +71,13 @@ impl Tap {
             hosts_by_port: ports,
             monotonic_and_wall_clock_pair: (Instant::now(), SystemTime::now()),
             buffer: vec![0; 128 * 1024],
+            read_until: Instant::now(),
         })
+    }
+
+    /// Returns the time up to which [`Tap::next_frame`] has returned the captured frames.
+    pub fn read_until(&self) -> Instant {
+        self.read_until
     }
 
     /// Returns the next frame, or `None` if no matching frame arrives within a short timeout.
@@ -87,13 +94,16 @@ impl Tap {
         header.msg_iovlen = 1;
         header.msg_control = control.as_mut_ptr().cast();
         header.msg_controllen = mem::size_of_val(&control) as _;
+        let timeout_at: Instant = Instant::now() + RECEIVE_TIMEOUT;
         // SAFETY: every pointer in `header` is to a live local or to `self.buffer`, with its true
         // length.
         let n = unsafe { libc::recvmsg(self.socket.as_raw_fd(), &raw mut header, 0) };
-        if n <= 0 || from.sll_pkttype == libc::PACKET_OUTGOING {
+        if n < 0 && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock {
+            self.read_until = timeout_at;
+        }
+        if n <= 0 {
             return None;
         }
-        let host = self.hosts_by_port.get(&from.sll_ifindex)?;
         let wall = receive_timestamp(&header).unwrap_or_else(SystemTime::now);
         let at = match wall.duration_since(self.monotonic_and_wall_clock_pair.1) {
             Ok(later) => self.monotonic_and_wall_clock_pair.0 + later,
@@ -103,6 +113,11 @@ impl Tap {
                 .checked_sub(e.duration())
                 .unwrap_or(self.monotonic_and_wall_clock_pair.0),
         };
+        self.read_until = at;
+        if from.sll_pkttype == libc::PACKET_OUTGOING {
+            return None;
+        }
+        let host = self.hosts_by_port.get(&from.sll_ifindex)?;
         Some(CapturedFrame { host, received_at: at, wall_time: wall, frame: &self.buffer[..n as usize] })
     }
 }

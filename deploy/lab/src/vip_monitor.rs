@@ -24,8 +24,10 @@ use crate::topology::SERVICE_SEGMENT;
 const PROBER_HOST: &str = "watch";
 /// Maximum number of recorded VIP claims (ARP and NDP frames), enough for hours of probing.
 const MAX_RECORDED_VIP_CLAIMS: usize = 2_000_000;
-/// Polling interval of [`VipMonitor::wait_for_probes`].
+/// Polling interval of the waits for the prober and the capture.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest wait for the capture to read the frames that are already queued.
+const MAX_CAPTURE_BACKLOG_WAIT: Duration = Duration::from_secs(10);
 /// The maximum delay of an ARP or NDP frame that is captured out of order. Reordering is possible
 /// because all switch ports share one receive queue.
 const MAX_CAPTURE_REORDER_DELAY: Duration = Duration::from_millis(20);
@@ -85,6 +87,8 @@ pub struct SplitBrainPeriod {
 #[derive(Debug)]
 pub struct VipMonitor {
     claim_log: Arc<Mutex<VipClaimLog>>,
+    /// The time up to which `claim_log` is complete.
+    recorded_until: Arc<Mutex<Instant>>,
     stop_requested: Arc<AtomicBool>,
     probe_round_count: Arc<AtomicU64>,
     threads: Vec<JoinHandle<()>>,
@@ -104,9 +108,11 @@ impl VipMonitor {
         let rounds = Arc::new(AtomicU64::new(0));
         let mut threads = Vec::new();
         let wanted: BTreeSet<IpAddr> = vips.iter().copied().collect();
-        let (shared, stopped) = (log.clone(), stop.clone());
+        let recorded_until: Arc<Mutex<Instant>> = Arc::new(Mutex::new(tap.read_until()));
+        let (shared, stopped, progress) = (log.clone(), stop.clone(), recorded_until.clone());
         threads.push(std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
+                *progress.lock().unwrap_or_else(PoisonError::into_inner) = tap.read_until();
                 let Some(tapped) = tap.next_frame() else { continue };
                 let Some((vip, mac, kind)) = parse_claim(tapped.frame) else { continue };
                 if !wanted.contains(&vip) {
@@ -156,7 +162,13 @@ impl VipMonitor {
                 }
             }));
         }
-        Ok(VipMonitor { claim_log: log, stop_requested: stop, probe_round_count: rounds, threads })
+        Ok(VipMonitor {
+            claim_log: log,
+            recorded_until,
+            stop_requested: stop,
+            probe_round_count: rounds,
+            threads,
+        })
     }
 
     /// Waits up to `limit` until every VIP has been probed `rounds` more times, and returns `false`
@@ -188,6 +200,7 @@ impl VipMonitor {
 
     /// Returns the hosts that claimed `vip` at or after `since`.
     pub fn hosts_claiming_vip_since(&self, vip: IpAddr, since: Instant) -> BTreeSet<String> {
+        self.wait_for_capture();
         let log = self.claim_log.lock().unwrap_or_else(PoisonError::into_inner);
         // Claims are recorded in almost chronological order.
         let recent =
@@ -197,8 +210,19 @@ impl VipMonitor {
 
     /// Stops the monitor and returns the recorded claims.
     pub fn stop(mut self) -> VipClaimLog {
+        self.wait_for_capture();
         self.stop_and_join();
         self.claim_log()
+    }
+
+    /// Waits until the frames that have arrived so far are recorded. On a busy machine, the capture can be
+    /// seconds behind.
+    fn wait_for_capture(&self) {
+        let now: Instant = Instant::now();
+        let is_behind = || *self.recorded_until.lock().unwrap_or_else(PoisonError::into_inner) < now;
+        while is_behind() && now.elapsed() < MAX_CAPTURE_BACKLOG_WAIT {
+            std::thread::sleep(POLL_INTERVAL);
+        }
     }
 
     fn stop_and_join(&mut self) {
