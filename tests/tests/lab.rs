@@ -283,12 +283,11 @@ fn process_runs_in_its_host_namespace_and_is_killed_on_drop() {
 /// A claim that the monitor has not read yet could be that of a second owner.
 #[test]
 fn vip_monitor_reports_claims_although_its_capture_waits_for_a_cpu() {
-    const CLAIMS: u8 = 30;
     let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
     let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
     lab.host("lb1").add_address(SERVICE_SEGMENT, vip, 24).unwrap();
     let since = Instant::now();
-    let (claimants, log) = lab.host("lb1").run_in_namespace(|| {
+    let (claimants, running_log, final_log) = lab.host("lb1").run_in_namespace(|| {
         // The capture inherits this CPU, and runs only while this thread sleeps.
         let mut cpus = CpuSet::new();
         cpus.set(sched_getcpu().unwrap()).unwrap();
@@ -303,9 +302,12 @@ fn vip_monitor_reports_claims_although_its_capture_waits_for_a_cpu() {
         };
         claim(0);
         let claimants = watch.hosts_claiming_vip_since(vip, since);
-        (1..CLAIMS).for_each(claim);
-        (claimants, watch.stop())
+        (1..10).for_each(claim);
+        let running_log = watch.claim_log();
+        (10..30).for_each(claim);
+        (claimants, running_log, watch.stop())
     });
-    let is_complete = log.claims.len() >= usize::from(CLAIMS);
-    assert!(is_complete && claimants.contains("lb1"), "{} claims, {claimants:?}", log.claims.len());
+    assert!(claimants.contains("lb1"), "{claimants:?}");
+    assert!(running_log.claims.len() >= 10, "{running_log:?}");
+    assert!(final_log.claims.len() >= 30, "{final_log:?}");
 }

@@ -187,6 +187,7 @@ impl VipMonitor {
 
     /// Returns the VIP claims (ARP replies and neighbour advertisements) recorded so far.
     pub fn claim_log(&self) -> VipClaimLog {
+        self.wait_for_capture();
         let mut log = self.claim_log.lock().unwrap_or_else(PoisonError::into_inner).clone();
         log.claims.sort_by_key(|c| c.received_at);
         log
@@ -209,33 +210,31 @@ impl VipMonitor {
     }
 
     /// Stops the monitor and returns the recorded claims.
-    pub fn stop(mut self) -> VipClaimLog {
-        self.wait_for_capture();
-        self.stop_and_join();
+    pub fn stop(self) -> VipClaimLog {
         self.claim_log()
     }
 
     /// Waits until the frames that have arrived so far are recorded. On a busy machine, the capture can be
-    /// seconds behind.
+    /// seconds behind. Panics if it does not catch up, because an incomplete log could hide a second owner.
     fn wait_for_capture(&self) {
         let now: Instant = Instant::now();
         let is_behind = || *self.recorded_until.lock().unwrap_or_else(PoisonError::into_inner) < now;
-        while is_behind() && now.elapsed() < MAX_CAPTURE_BACKLOG_WAIT {
+        while is_behind() {
+            assert!(
+                now.elapsed() < MAX_CAPTURE_BACKLOG_WAIT,
+                "the VIP monitor did not read its queued frames within {MAX_CAPTURE_BACKLOG_WAIT:?}"
+            );
             std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    fn stop_and_join(&mut self) {
-        self.stop_requested.store(true, Ordering::Relaxed);
-        for thread in self.threads.drain(..) {
-            let _ = thread.join();
         }
     }
 }
 
 impl Drop for VipMonitor {
     fn drop(&mut self) {
-        self.stop_and_join();
+        self.stop_requested.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
     }
 }
 
