@@ -21,6 +21,7 @@ const FIRST_PORT: u16 = 9000;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
 const START_TIME: Duration = Duration::from_secs(6);
 const SLOW_RESPONSE_TIME: Duration = Duration::from_secs(40);
+const STALE_HEALTH_WAIT: Duration = Duration::from_secs(10);
 const COOKIE: &str = "http.cookie = \"SERVER\"";
 const PERSISTENCE: &str = "persistence_ms = 600000";
 
@@ -196,6 +197,35 @@ fn releases_that_fail_every_request_are_bad_even_without_clients() {
             ("nat", PERSISTENCE, Release::Resets),
         ],
     );
+}
+
+#[test]
+fn plain_enable_sends_no_client_to_a_release_that_is_starting() {
+    let farm = Farm::start(&[("http", "")]);
+    let client = farm.bed.vip_client(FIRST_PORT);
+    farm.expect(0, "komainu backend disable s0/be1");
+    farm.backends[0][0].behave(Release::StartsSlowly.behaviour());
+    farm.expect(0, "komainu backend enable s0/be1");
+    let statuses: Vec<_> = (0..30).map(|_| client.send(Request::get("/cart")).unwrap().status()).collect();
+    assert_eq!(statuses, [200; 30]);
+    farm.wait_for("s0/be1 to be up", |status| status.backend("s0", "be1").unwrap().health == "up");
+    assert_eq!(farm.states_of_first_machine(), ["enabled"]);
+}
+
+#[test]
+fn plain_enable_waits_only_for_a_failing_check_and_not_for_ever() {
+    let farm = Farm::start(&[("nat", "")]);
+    farm.expect(0, "komainu service set s0 health.interval_ms=60000 --yes");
+    let time_to_enable = || {
+        farm.expect(0, "komainu backend disable s0/be1");
+        let started_at = Instant::now();
+        farm.expect(0, "komainu backend enable s0/be1");
+        started_at.elapsed()
+    };
+    assert!(time_to_enable() < STALE_HEALTH_WAIT);
+    farm.backends[0][0].behave(Release::Stopped.behaviour());
+    assert!(time_to_enable() >= STALE_HEALTH_WAIT);
+    assert_eq!(farm.states_of_first_machine(), ["enabled"]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ use super::prediction::predict_commit;
 use super::validation::{self, ClusterFacts, InvalidConfig};
 use super::{
     access_control_warnings, address_in_use, disruption, drains, older_clients, placement, proxy_reload,
-    size_limits,
+    size_limits, stale_health,
 };
 use crate::api::context::Context;
 use crate::api::status::verdict::pending_verdict;
@@ -197,6 +197,7 @@ async fn review_and_commit(
     );
     let what = if holders.is_empty() { what } else { format!("{what}, taking over {} VIPs", holders.len()) };
     let change = with_options(change, verify, holders);
+    stale_health::wait_until_current(context, &change).await;
     komainu_runtime::stickiness::source_hashes::protect_from(&change, &context.cluster, who)
         .await
         .map_err(errors::status_from_raft_proposal_error)?;

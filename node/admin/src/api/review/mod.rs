@@ -13,7 +13,7 @@
 //! | Authorise | `authorization`, `exposure`, `dns_names`, `mixed_releases` |
 //! | Validate | `older_clients`, `validation`, `size_limits`, `address_in_use`, `separate_subnets` |
 //! | Preview | `disruption`, `proxy_reload`, `access_control_warnings` |
-//! | Try | `check_trial` |
+//! | Try | `check_trial`, `stale_health` |
 //! | Commit, in a dry run | `prediction` |
 
 mod access_control_warnings;
@@ -36,6 +36,7 @@ mod proxy_reload;
 pub(super) mod separate_subnets;
 pub(crate) mod sites;
 mod size_limits;
+mod stale_health;
 pub(crate) mod tracked_ports;
 mod validation;
 
