@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use crate::network::Network;
+use crate::network_entry::NetworkEntry;
 
 /// The longest string, in bytes, that a diff shows in full.
 const MAX_DIFF_STRING_LEN: usize = 200;
@@ -20,7 +21,7 @@ macro_rules! impl_diff_display {
         }
     })+ };
 }
-impl_diff_display!(bool, u16, u32, u64, IpAddr, Network);
+impl_diff_display!(bool, u16, u32, u64, IpAddr, Network, NetworkEntry);
 
 impl DiffDisplay for String {
     fn to_diff_text(&self) -> String {

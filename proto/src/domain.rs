@@ -12,6 +12,7 @@ pub use crate::http::Http;
 pub use crate::ids::{BackendId, GroupId, NodeId, ServiceId};
 use crate::keys::{declare, is_default};
 use crate::network::Network;
+use crate::network_entry::{NetworkEntry, longest_match};
 pub use crate::ports::{LocalPort, Ports};
 pub use crate::vocabulary::{
     AdminState, Announce, BackendProtocol, BackendTls, CheckType, DeadBackend, Encapsulation, HashBy, Health,
@@ -222,16 +223,27 @@ impl Service {
     }
 
     /// Returns whether the `allow` and `deny` lists let a client connect. The longest matching
-    /// prefix decides. If none matches, the client is allowed only if `allow` is empty.
-    pub fn allows_client(&self, client: IpAddr) -> bool {
-        let lists = [(true, &self.allow), (false, &self.deny)];
-        let matching = lists.iter().flat_map(|(allow, list)| {
-            let holds = |n: &&Network| {
-                Network::containing_address(client, n.prefix_len()).is_some_and(|of| of == **n)
-            };
-            list.iter().filter(holds).map(|n| (n.prefix_len(), *allow))
-        });
-        matching.max_by_key(|(len, _)| *len).map_or(self.allow.is_empty(), |(_, allow)| allow)
+    /// prefix decides, and `deny` wins a tie. If none matches, the client is allowed only if `allow` is empty.
+    ///
+    /// `search_list` returns the client's most specific network in the address list with the given name.
+    pub fn allows_client(&self, client: IpAddr, search_list: impl Fn(&str) -> Option<Network>) -> bool {
+        let allowed: Option<u8> = longest_match(&self.allow, client, &search_list).map(|n| n.prefix_len());
+        let denied: Option<u8> = longest_match(&self.deny, client, &search_list).map(|n| n.prefix_len());
+        allowed > denied || (denied.is_none() && self.allow.is_empty())
+    }
+
+    /// Returns each key that takes client networks, with its entries.
+    pub fn network_keys(&self) -> Vec<(&'static str, &[NetworkEntry])> {
+        let mut keys: Vec<(&'static str, &[NetworkEntry])> =
+            vec![("allow", &self.allow), ("deny", &self.deny), ("no_limit_from", &self.no_limit_from)];
+        if let Some(http) = &self.http {
+            let proxy_protocol_key: &str =
+                if self.mode == Mode::Tcp { "tcp.proxy_protocol_from" } else { "http.proxy_protocol_from" };
+            keys.push((proxy_protocol_key, &http.proxy_protocol_from));
+            keys.push(("http.forwarded_from", &http.forwarded_from));
+            keys.push(("http.no_login_from", &http.no_login_from));
+        }
+        keys
     }
 
     /// Formats the VIP and ports, such as `192.0.2.1:80` or `[2001:db8::1]:10000-20000`.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::http_keys;
 use crate::ids::{GroupId, NodeId};
 use crate::keys::{declare, is_default};
-use crate::network::Network;
+use crate::network_entry::NetworkEntry;
 use crate::vocabulary::{BackendProtocol, BackendTls};
 
 http_keys!(declare {

@@ -230,24 +230,34 @@ macro_rules! service_keys {
             udp_idle_ms in 1_000..=3_600_000: u32 = DEFAULT_UDP_IDLE_MS;
             /// Allowed client networks
             ///
-            /// Only these networks may connect, for example `10.0.0.0/8`. If the list is empty, all
-            /// clients that are not denied may connect.
+            /// Only these networks may connect, for example `10.0.0.0/8`, or `@office` for an address
+            /// list. Without entries, all clients that are not denied may connect.
             ///
-            /// `allow` and `deny` together hold at most 1000 networks.
+            /// `allow` and `deny` together hold at most 1000 entries. Every key that takes client networks
+            /// can name address lists, and each list counts as one entry.
             #[serde(default, skip_serializing_if = "is_default")]
-            allow: Vec<Network>;
+            allow: Vec<NetworkEntry>;
             /// Denied client networks
             ///
             /// These networks may not connect. If both lists match a client, the most specific
             /// network decides.
+            ///
+            /// A network that address lists put on both sides is denied.
             #[serde(default, skip_serializing_if = "is_default")]
-            deny: Vec<Network>;
+            deny: Vec<NetworkEntry>;
             /// Rate limit
             ///
             /// New connections per second for each client on each balancer. Mode `http` counts
             /// requests. By default there is no limit.
             #[serde(default, skip_serializing_if = "is_default")]
             client_rate in 1..=1_000_000: Option<u32>;
+            /// No limit from
+            ///
+            /// Networks whose clients are exempt from the limits for each client, such as `client_rate`.
+            ///
+            /// The limit is 100 entries.
+            #[serde(default, skip_serializing_if = "is_default")]
+            no_limit_from: Vec<NetworkEntry>;
             /// Slow start
             ///
             /// Time in which a returning backend ramps up to its full weight. By default it gets
@@ -633,7 +643,7 @@ macro_rules! http_keys {
             /// protocol.
             ///
             /// Versions 1 and 2 are accepted.
-            proxy_protocol_from: Vec<Network>;
+            proxy_protocol_from: Vec<NetworkEntry>;
             /// Concurrent requests per backend
             ///
             /// The most concurrent requests from each balancer to one backend. Further requests are
@@ -683,7 +693,7 @@ macro_rules! http_keys {
             /// are trusted.
             ///
             /// So is `X-Forwarded-Port`. A request may pass through up to four such proxies.
-            forwarded_from: Vec<Network>;
+            forwarded_from: Vec<NetworkEntry>;
             /// Backend response timeout
             ///
             /// How long a backend may be inactive before the client gets 504.
@@ -793,7 +803,7 @@ macro_rules! http_keys {
             /// Networks whose clients need no password or forward authentication.
             ///
             /// The limit is 100 networks.
-            no_login_from: Vec<Network>;
+            no_login_from: Vec<NetworkEntry>;
         }
     };
 }

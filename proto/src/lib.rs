@@ -11,6 +11,7 @@
 //! - [`keys`]: the declarations of the configuration keys, their run-time table, and field paths.
 //! - [`login`]: the users for HTTP basic authentication.
 //! - [`network`]: IP networks in CIDR notation.
+//! - [`network_entry`]: the entries of keys that take client networks or address lists.
 //! - [`ports`]: the ports and port ranges of virtual services and of local delivery.
 //! - [`error_details`]: the structured reasons for a rejected call, carried in a gRPC status.
 //! - [`diff_display`]: the formatting of configuration values in diffs.
@@ -38,6 +39,7 @@ pub mod ids;
 pub mod keys;
 pub mod login;
 pub mod network;
+pub mod network_entry;
 pub mod password;
 pub mod ports;
 mod stickiness;

@@ -231,6 +231,7 @@ fn test_document(weight: u32) -> Document {
         allow: Vec::new(),
         deny: Vec::new(),
         client_rate: None,
+        no_limit_from: Vec::new(),
         slow_start_ms: None,
         encapsulation: None,
         last_port: None,

@@ -38,6 +38,7 @@
 #![forbid(unsafe_code)]
 
 mod active_backup;
+mod address_list;
 mod alerts;
 mod allowed_traffic;
 pub mod api;
@@ -80,6 +81,7 @@ mod managed;
 mod member;
 mod merge;
 mod model;
+mod network_set;
 pub mod newer_settings;
 mod node_identity;
 mod order;
@@ -119,6 +121,7 @@ mod user;
 mod users;
 mod validate;
 
+pub use address_list::{AddressList, AddressLists, MAX_ADDRESS_LISTS, MAX_LISTED_NETWORKS};
 pub use automatic_certificates::{AUTOMATIC_CERTIFICATE_PREFIX, AutomaticOrderEdit, HTTP_CHALLENGE_PORT};
 pub use certificate::{Certificate, ReplacedCertificate, SigningRequest};
 pub use certificates::{MAX_CERTIFICATES, MAX_ENCRYPTED_CERTIFICATE_LEN};
@@ -151,6 +154,7 @@ pub use model::{
     Revision, RevokedCertificate, SLOW_START_WEIGHT_STEPS, ServiceState, SlowStart, StandalonePeriod, State,
     SwitchoverTarget, WeightTransition,
 };
+pub use network_set::NetworkSet;
 pub use order::{
     AcmeAccount, CertificateOrder, FailedHost, Http01Response, OrderAttempt, OrderDetails, TxtRecord,
 };

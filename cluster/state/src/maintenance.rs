@@ -8,6 +8,7 @@ use std::sync::Arc;
 use komainu_proto::diagnostics::EventData;
 use komainu_proto::domain::ServiceId;
 
+use crate::address_list::AddressLists;
 use crate::apply::check_duration_range;
 use crate::change::Command;
 use crate::events::EventKind;
@@ -76,9 +77,9 @@ impl ServiceState {
     }
 
     /// Returns whether a maintenance turns `client` away.
-    pub fn is_closed_to(&self, client: IpAddr) -> bool {
+    pub fn is_closed_to(&self, client: IpAddr, lists: &AddressLists) -> bool {
         let Some(maintenance) = &self.maintenance else { return false };
-        !maintenance.settings.allow.iter().any(|network| network.contains(client))
+        !lists.contains(&maintenance.settings.allow, client)
     }
 }
 

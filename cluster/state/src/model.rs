@@ -8,9 +8,10 @@ use std::sync::Arc;
 use komainu_proto::domain::{
     self, AdminState, BackendId, CheckType, Document, GroupId, Health, NodeId, Role, ServiceId,
 };
-use komainu_proto::network::Network;
+use komainu_proto::network_entry::NetworkEntry;
 use serde::{Deserialize, Serialize};
 
+use super::address_list::AddressLists;
 use super::backend_positions::BackendPositions;
 use super::certificate::{Certificate, ReplacedCertificate, SigningRequest};
 use super::client_block::ClientBlock;
@@ -118,6 +119,9 @@ pub struct State {
     /// The blocked clients, sorted by network. There are at most [`super::MAX_CLIENT_BLOCKS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_blocks: Vec<Arc<ClientBlock>>,
+    /// The address lists, including every list that the configuration, a maintenance or a pending rollback names.
+    #[serde(default, skip_serializing_if = "AddressLists::is_empty")]
+    pub address_lists: AddressLists,
     /// The alert receivers, or `None` if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Arc<Alerts>>,
@@ -259,7 +263,7 @@ pub struct MaintenanceSettings {
     /// A note for other administrators.
     pub reason: String,
     /// The clients that still get through.
-    pub allow: Vec<Network>,
+    pub allow: Vec<NetworkEntry>,
     /// The time after which the maintenance ends by itself.
     pub duration_ms: Option<u64>,
 }

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use komainu_proto::domain::{Backend, Document, Http, Service};
 use komainu_proto::former_defaults::FORMAT_OF_CURRENT_DEFAULTS;
+use komainu_proto::network_entry::networks_in;
 
 use super::paths::has_exact_path_or_suffix;
 
@@ -148,10 +149,8 @@ fn has_acl_for_family_without_vip(service: &Service) -> bool {
     let trusts_proxies =
         |http: &Http| !http.forwarded_from.is_empty() || !http.proxy_protocol_from.is_empty();
     service.http.as_ref().is_some_and(trusts_proxies)
-        && service
-            .allow
-            .iter()
-            .chain(&service.deny)
+        && networks_in(&service.allow)
+            .chain(networks_in(&service.deny))
             .any(|network| !service.has_vip_in_family_of(network.address()))
 }
 

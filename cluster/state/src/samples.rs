@@ -46,6 +46,7 @@ pub(crate) fn test_service(name: &str, group: &str, vip: u8, port: u16) -> Servi
         allow: Vec::new(),
         deny: Vec::new(),
         client_rate: None,
+        no_limit_from: Vec::new(),
         slow_start_ms: None,
         encapsulation: None,
         last_port: None,

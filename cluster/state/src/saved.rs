@@ -6,6 +6,7 @@ use std::sync::Arc;
 use komainu_proto::domain::{AdminState, Document, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::address_list::AddressLists;
 use super::certificate::{Certificate, SigningRequest};
 use super::client_block::ClientBlock;
 use super::events::Event;
@@ -53,6 +54,8 @@ pub struct SavedState {
     pub(super) revoked_certificates: Vec<Arc<RevokedCertificate>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) client_blocks: Vec<Arc<ClientBlock>>,
+    #[serde(default, skip_serializing_if = "AddressLists::is_empty")]
+    pub address_lists: AddressLists,
     /// The alert receivers.
     pub receivers: Vec<Receiver>,
     pub(super) conflicts: Vec<Arc<Conflict>>,
@@ -104,6 +107,7 @@ impl State {
             login_methods,
             revoked_certificates,
             client_blocks,
+            address_lists,
             conflicts,
             lineage,
             // These fields are read through methods.
@@ -156,6 +160,7 @@ impl State {
             login_methods: login_methods.clone(),
             revoked_certificates: revoked_certificates.clone(),
             client_blocks: client_blocks.clone(),
+            address_lists: address_lists.clone(),
             receivers: self.receivers().to_vec(),
             conflicts: conflicts.clone(),
             lineage: lineage.clone(),

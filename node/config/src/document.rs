@@ -17,6 +17,7 @@ use komainu_proto::domain::{
 use komainu_proto::keys::{ParsedPath, TCP_KEYS};
 use komainu_proto::login::Login;
 use komainu_proto::network::{Network, NetworkError};
+use komainu_proto::network_entry::NetworkEntry;
 use komainu_proto::password::Password;
 use komainu_proto::ports::PortParseError;
 use komainu_proto::{admin, backend_keys, group_keys, health_keys, http_keys, service_keys};
@@ -163,6 +164,13 @@ words!(
 );
 
 impl FromToml for Network {
+    fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
+        let text = String::from_toml(value, field, note)?;
+        text.parse().map_err(|e: NetworkError| note(field, format_value(value), e.reason, e.action)).ok()
+    }
+}
+
+impl FromToml for NetworkEntry {
     fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
         let text = String::from_toml(value, field, note)?;
         text.parse().map_err(|e: NetworkError| note(field, format_value(value), e.reason, e.action)).ok()

@@ -41,6 +41,7 @@ fn prerequisites(path: &str) -> &'static [Setting<'static>] {
         }
         "group.subnets" => &[("group.local", "true")],
         "service.hash_by" => &[("service.scheduler", "'source_ip'")],
+        "service.no_limit_from" => &[("service.client_rate", "5")],
         "service.failback" => &[("service.scheduler", "'active_backup'")],
         "service.persistence_prefix" => &[PERSISTENCE],
         "service.persistence_prefix6" => &[PERSISTENCE, DUAL_STACK],

@@ -14,6 +14,7 @@ use crate::domain::{
     DeadBackend, Encapsulation, HashBy, UdpFlows,
 };
 use crate::network::Network;
+use crate::network_entry::NetworkEntry;
 use crate::vocabulary::vocabulary;
 use crate::{admin as wire, backend_keys, domain, group_keys, health_keys, http_keys, service_keys};
 
@@ -468,6 +469,7 @@ mod tests {
                         allow: vec!["10.0.0.0/8".parse().unwrap()],
                         deny: vec!["10.1.2.3".parse().unwrap(), "2001:db8::/32".parse().unwrap()],
                         client_rate: Some(50),
+                        no_limit_from: vec!["@office".parse().expect("a list")],
                         failback: port > 99,
                         persistence_ms: slow_start_ms,
                         persistence_prefix: Some(24),

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use super::ConvertError;
 use crate::login::Login;
 use crate::network::{Network, NetworkError};
+use crate::network_entry::NetworkEntry;
 use crate::password::Password;
 use crate::ports::{LocalPort, PortParseError};
 
@@ -62,19 +63,22 @@ impl ProtobufConvertible<Vec<String>> for Vec<IpAddr> {
     }
 }
 
-impl ProtobufConvertible<Vec<String>> for Vec<Network> {
-    fn to_message(&self) -> Vec<String> {
-        self.iter().map(ToString::to_string).collect()
-    }
+macro_rules! impl_network_list {
+    ($($type:ty),+) => { $(impl ProtobufConvertible<Vec<String>> for Vec<$type> {
+        fn to_message(&self) -> Vec<String> {
+            self.iter().map(ToString::to_string).collect()
+        }
 
-    fn from_message(wire: &Vec<String>, key: &'static str, _: Self) -> Result<Self, ConvertError> {
-        let network = |text: &String| {
-            let wrong = |e: NetworkError| ConvertError::new(key, text, format!("{}: {}", e.reason, e.action));
-            text.parse().map_err(wrong)
-        };
-        wire.iter().map(network).collect()
-    }
+        fn from_message(wire: &Vec<String>, key: &'static str, _: Self) -> Result<Self, ConvertError> {
+            let network = |text: &String| {
+                let wrong = |e: NetworkError| ConvertError::new(key, text, format!("{}: {}", e.reason, e.action));
+                text.parse().map_err(wrong)
+            };
+            wire.iter().map(network).collect()
+        }
+    })+ };
 }
+impl_network_list!(Network, NetworkEntry);
 
 impl ProtobufConvertible<Vec<String>> for Vec<LocalPort> {
     fn to_message(&self) -> Vec<String> {

@@ -11,6 +11,7 @@ use crate::domain::*;
 use crate::http::*;
 use crate::login::Login;
 use crate::network::Network;
+use crate::network_entry::NetworkEntry;
 use crate::password::Password;
 use crate::{backend_keys, group_keys, health_keys, http_keys, service_keys};
 
@@ -72,7 +73,7 @@ key_types! {
     Boolean: bool;
     Number: u16, u32, u64;
     Text: String, Password, IpAddr;
-    WordList: Vec<IpAddr>, Vec<LocalPort>, Vec<Network>;
+    WordList: Vec<IpAddr>, Vec<LocalPort>, Vec<Network>, Vec<NetworkEntry>;
     LineList: Vec<String>, Vec<Login>;
 }
 

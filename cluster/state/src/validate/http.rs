@@ -11,6 +11,7 @@ use komainu_proto::domain::{BackendTls, Http, Mode, Protocol, Service, TlsProfil
 use komainu_proto::http::{FRAMING_HEADERS, is_url, parse_header_match, split_header};
 use komainu_proto::http_keys;
 use komainu_proto::keys::FieldPath;
+use komainu_proto::network_entry::networks_in;
 
 use super::{State, Validator, quote_for_error_message};
 use crate::fixed_response::FixedResponse;
@@ -457,7 +458,8 @@ impl Validator<'_> {
             }
         }
         let path = path.key("proxy_protocol_from");
-        let others = http.proxy_protocol_from.iter().find(|n| !service.has_vip_in_family_of(n.address()));
+        let others =
+            networks_in(&http.proxy_protocol_from).find(|n| !service.has_vip_in_family_of(n.address()));
         if let Some(network) = others {
             let reason =
                 format!("the service listens on {}, which is in a different address family", service.vip);

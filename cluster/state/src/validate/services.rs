@@ -99,7 +99,8 @@ impl Validator<'_> {
             |is_ipv4| trusts_proxies || service.addresses().iter().any(|vip| vip.is_ipv4() == is_ipv4);
         let (has_ipv4, has_ipv6) = (has_family(true), has_family(false));
         for (list, networks) in [("allow", &service.allow), ("deny", &service.deny)] {
-            for (i, network) in networks.iter().enumerate() {
+            for (i, entry) in networks.iter().enumerate() {
+                let Some(network) = entry.network() else { continue };
                 let is_reachable = if network.address().is_ipv4() { has_ipv4 } else { has_ipv6 };
                 if !is_reachable {
                     let reason =
@@ -110,7 +111,7 @@ impl Validator<'_> {
         }
         let allowed: BTreeSet<_> = service.allow.iter().collect();
         if let Some(i) = service.deny.iter().position(|network| allowed.contains(network)) {
-            let network = service.deny[i];
+            let network = &service.deny[i];
             self.reject(
                 &path.key("deny").index(i),
                 network,

@@ -57,7 +57,7 @@ pub(super) async fn show(context: &Context, address: &str) -> Result<ClientShowR
         connections.as_ref().err().map(|error| format!("The connections are unknown: {}.", error.message())),
     );
     notes.extend(name_services(&state, "The access lists of these services deny the client", |service| {
-        !service.allows_client(address)
+        !state.address_lists.allows_client(service, address)
     }));
     notes.extend(name_services(
         &state,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use komainu_proto::admin::{MaintenanceStatus, ServiceSetMaintenanceRequest};
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::error_details::truncate_text;
-use komainu_proto::network::Network;
+use komainu_proto::network_entry::NetworkEntry;
 use komainu_state::time::unix_time_ms;
 use komainu_state::{Change, Maintenance, MaintenanceSettings, State};
 use tonic::Status;
@@ -27,9 +27,9 @@ pub fn change_from_request(request: ServiceSetMaintenanceRequest) -> Result<Chan
     Ok(Change::ServiceMaintenance { service, settings: maintenance.then_some(settings) })
 }
 
-fn parse_network(text: &str) -> Result<Network, Status> {
+fn parse_network(text: &str) -> Result<NetworkEntry, Status> {
     text.parse().map_err(|_| {
-        let action = "write e.g. 198.51.100.7 or 198.51.100.0/24";
+        let action = "write e.g. 198.51.100.7, 198.51.100.0/24, or @office for an address list";
         errors::invalid_argument("allow", truncate_text(text), "is not an address or a network", action)
     })
 }

@@ -66,6 +66,7 @@ fn test_cluster_state() -> State {
             allow: Vec::new(),
             deny: Vec::new(),
             client_rate: None,
+            no_limit_from: Vec::new(),
             slow_start_ms: None,
             encapsulation: None,
             last_port: None,

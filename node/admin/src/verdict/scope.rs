@@ -165,6 +165,7 @@ fn taken_site(state: &State, document: &Document, vips: &[IpAddr]) -> TakenSite 
     let is_taken = |service: &&Service| service.addresses().iter().any(|vip| vips.contains(vip));
     TakenSite {
         vips: vips.to_vec(),
+        address_lists: state.address_lists.clone(),
         services: document.services.iter().filter(is_taken).cloned().collect(),
         certified_names: state
             .certificates

@@ -292,7 +292,8 @@ prop_compose! {
             None => backends,
         };
         Service { name, group, encapsulation: (port > 99).then_some(Encapsulation::Gue), vip: vips[0], vips: if port > 99 { vips } else { Vec::new() }, port, last_port, protocol, mode, scheduler, dead_backend, udp_flows, tcp_idle_ms,
-            udp_idle_ms, slow_start_ms, allow: vec!["10.0.0.0/8".parse().unwrap()], deny: Vec::new(), client_rate: Some(50), health, backends,
+            udp_idle_ms, slow_start_ms, allow: vec!["10.0.0.0/8".parse().unwrap()], deny: Vec::new(), no_limit_from: vec!["@office".parse().unwrap()],
+            client_rate: Some(50), health, backends,
             failback: port > 99, persistence_ms: slow_start_ms, persistence_prefix: Some(24), persistence_prefix6: Some(64),
             track_connections: port > 99, expected_backends: Some(1), backend_dns: Some("app.example:80".to_owned()), backend_dns_max: Some(9),
             passive_checks: port > 99, fail_open: port > 99, persistence_with: Some("web".to_owned()),

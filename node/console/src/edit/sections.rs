@@ -157,7 +157,7 @@ fn place_service_field(name: &str) -> (FormSection, VisibleWhen) {
             (Backends, Always)
         }
         "passive_checks" | "fail_open" => (AdvancedHealthCheck, Always),
-        "allow" | "deny" | "client_rate" => (Networks, Always),
+        "allow" | "deny" | "client_rate" | "no_limit_from" => (Networks, Always),
         "tcp_idle_ms" => (Limits, Tcp),
         "udp_idle_ms" => (Limits, Udp),
         "track_connections" => (Advanced, Layer4),

@@ -12,6 +12,7 @@ use komainu_proto::affinity::StickyBy;
 use komainu_proto::domain::{Backend, Document, HashBy, Http, Mode, Scheduler, Service, TlsProfile};
 use komainu_proto::http::{DEFAULT_CLIENT_TIMEOUT_MS, parse_header_match};
 use komainu_proto::network::Network;
+use komainu_proto::network_entry::networks_in;
 use komainu_state::placement::SourceHashes;
 use komainu_state::{State, paths};
 
@@ -230,8 +231,8 @@ impl HaproxyConfigModel {
             let is_tcp = service.mode == Mode::Tcp;
             let http = service.http.clone().unwrap_or_default();
             let clients = ClientPolicy {
-                allowed_networks: service.allow.clone(),
-                denied_networks: service.deny.clone(),
+                allowed_networks: networks_in(&service.allow).collect(),
+                denied_networks: networks_in(&service.deny).collect(),
                 rate_limit: service.client_rate,
             };
             let mut own_tls = Vec::new();
@@ -247,8 +248,8 @@ impl HaproxyConfigModel {
                 let listener = model.listeners.entry(at).or_default();
                 listener.tcp_service = is_tcp.then(|| service.internal_name().to_owned());
                 listener.terminates_tls |= own && http.tls;
-                listener.proxy_protocol_sources.extend(http.proxy_protocol_from.iter().copied());
-                listener.trusted_proxies.extend(http.forwarded_from.iter().copied());
+                listener.proxy_protocol_sources.extend(networks_in(&http.proxy_protocol_from));
+                listener.trusted_proxies.extend(networks_in(&http.forwarded_from));
                 listener.access_log |= http.access_log;
                 listener
                     .certificate_headers

@@ -135,6 +135,7 @@ fn open_to_visits(service: &Service, keeps_auth_url: bool) -> Service {
         allow: Vec::new(),
         deny: Vec::new(),
         client_rate: None,
+        no_limit_from: Vec::new(),
         scheduler: Scheduler::RoundRobin,
         persistence_ms: None,
         persistence_with: None,

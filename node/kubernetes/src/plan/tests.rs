@@ -164,9 +164,10 @@ fn source_ranges_admit_nobody_of_a_family_that_they_omit() {
         site.put("web", annotations, dual.clone());
         site.settle();
         assert!(
-            site.active[0].allows_client(ip("10.9.9.9")) && !site.active[0].allows_client(ip("11.0.0.1"))
+            site.active[0].allows_client(ip("10.9.9.9"), |_| None)
+                && !site.active[0].allows_client(ip("11.0.0.1"), |_| None)
         );
-        assert!(!site.active[1].allows_client(ip("2001:db8::9")));
+        assert!(!site.active[1].allows_client(ip("2001:db8::9"), |_| None));
     }
 }
 
@@ -361,7 +362,7 @@ fn invalid_vip_or_annotation_does_not_hold_up_other_changes() {
         site.put("web", annotations, json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] }));
         assert!(!site.settle()["web"].contains(FROZEN_NOTE));
         assert_eq!((site.status("web").as_str(), site.backends()), ("192.0.2.1", vec!["n2".to_owned()]));
-        assert!(!site.active[0].allows_client(ip("11.0.0.1")));
+        assert!(!site.active[0].allows_client(ip("11.0.0.1"), |_| None));
         site.put("web", json!({}), json!({ "ports": [{ "port": 80 }] }));
         assert!(site.settle()["web"].contains(FROZEN_NOTE));
     }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use komainu_proto::domain::{Backend, CheckType, DeadBackend, Group, HealthCheck, Mode, Protocol, Service};
 use komainu_proto::network::Network;
+use komainu_proto::network_entry::NetworkEntry;
 
 use super::Options;
 use super::addresses::Applicant;
@@ -31,10 +32,12 @@ pub(super) fn services(
             |node: &str| request.health_node_port.is_none() || chooser.has_serving_pod(applicant, node);
         let fail_open = nodes.iter().any(|(_, name)| can_serve(name));
         let ranges = request.source_ranges.iter().filter(|range| range.address().is_ipv4() == vip.is_ipv4());
-        let allow: Vec<Network> = ranges.copied().collect();
+        let allow: Vec<NetworkEntry> = ranges.copied().map(Into::into).collect();
         // An empty `allow` permits all clients. If all ranges are in the other family, all must be denied.
         let admits_nobody = allow.is_empty() && !request.source_ranges.is_empty();
-        let deny = Vec::from_iter(Network::containing_address(vip, 0).filter(|_| admits_nobody));
+        let deny = Vec::from_iter(
+            Network::containing_address(vip, 0).filter(|_| admits_nobody).map(NetworkEntry::from),
+        );
         for port in &request.ports {
             let (protocol, number) = port.endpoint;
             let backend = |(address, name): &(IpAddr, &str)| Backend {

@@ -8,7 +8,7 @@ use komainu_proto::admin::{Flow, FlowsRequest, TraceRequest, TraceResponse};
 use komainu_proto::cluster::{FlowEntry, FlowsQuery, TraceQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::domain::{self, BackendId, NodeId, Ports, Scheduler, ServiceId};
 use komainu_runtime::forwarding::planner;
-use komainu_state::{ServiceState, State};
+use komainu_state::{AddressLists, ServiceState, State};
 use tonic::Status;
 
 use super::failures::{is_in_network, parse_client_filter};
@@ -194,8 +194,10 @@ pub(crate) async fn trace(context: &Context, request: TraceRequest) -> Result<Tr
     };
     let requested = service_named(&view.state, &service)?;
     let is_blocked = view.state.is_blocked(client.ip());
-    let is_allowed =
-        !is_blocked && found.config.allows_client(client.ip()) && !found.is_closed_to(client.ip());
+    let lists: &AddressLists = &view.state.address_lists;
+    let is_allowed = !is_blocked
+        && lists.allows_client(&found.config, client.ip())
+        && !found.is_closed_to(client.ip(), lists);
     let new_by = describe_stateful_scheduler(&found.config).filter(|_| trace.new.is_none() && is_allowed);
     let mut response = TraceResponse {
         node: node_name(&view, owner),
@@ -224,7 +226,7 @@ pub(crate) async fn trace(context: &Context, request: TraceRequest) -> Result<Tr
             Ok(Answer::Trace(trace)) => trace.new,
             _ => None,
         };
-        trace_in_proxy(&mut response, requested, client, &sessions, predicted);
+        trace_in_proxy(&mut response, requested, lists, client, &sessions, predicted);
     }
     response.reason.insert_str(0, &remark);
     if view.leader.is_none() && view.leases.iter().all(|lease| lease.group != found.group) {
@@ -239,6 +241,7 @@ pub(crate) async fn trace(context: &Context, request: TraceRequest) -> Result<Tr
 fn trace_in_proxy(
     response: &mut TraceResponse,
     service: &ServiceState,
+    lists: &AddressLists,
     client: SocketAddr,
     sessions: &[FlowEntry],
     predicted: Option<u32>,
@@ -251,13 +254,14 @@ fn trace_in_proxy(
     let via = proxy.as_ref().map_or("no proxy is available".to_owned(), |node| {
         format!("new connections use the proxy on {node}")
     });
-    response.reason = format!("{}; {via}", describe_whether_proxy_accepts_client(service, client.ip()));
+    response.reason =
+        format!("{}; {via}", describe_whether_proxy_accepts_client(service, lists, client.ip()));
     let candidates: Vec<&str> = service
         .configured_backends()
         .filter(|b| service.weight(b) > 0)
         .map(|b| b.config.name.as_str())
         .collect();
-    let is_allowed = config.allows_client(client.ip()) && !service.is_closed_to(client.ip());
+    let is_allowed = lists.allows_client(config, client.ip()) && !service.is_closed_to(client.ip(), lists);
     if proxy.is_none() || !is_allowed || candidates.is_empty() {
         return;
     }
@@ -296,16 +300,20 @@ fn describe_stateful_scheduler(service: &domain::Service) -> Option<&'static str
 }
 
 /// Describes whether the proxy would accept a request or connection from `client`.
-fn describe_whether_proxy_accepts_client(service: &ServiceState, client: IpAddr) -> String {
+fn describe_whether_proxy_accepts_client(
+    service: &ServiceState,
+    lists: &AddressLists,
+    client: IpAddr,
+) -> String {
     let config = &service.config;
     let unit = if config.mode == domain::Mode::Http { "request" } else { "connection" };
-    if !config.allows_client(client) {
+    if !lists.allows_client(config, client) {
         return format!(
             "the proxy rejects {unit}s from {client} because of the allow and deny lists of {}",
             config.name
         );
     }
-    if service.is_closed_to(client) {
+    if service.is_closed_to(client, lists) {
         return format!("{} is in maintenance, and turns {unit}s from {client} away", config.name);
     }
     match no_backend::unavailable_reason(service) {
@@ -393,7 +401,14 @@ mod tests {
         service.backends.iter_mut().for_each(|backend| backend.health = Health::Up);
         let mut response = TraceResponse { new: Some("lb1".to_owned()), ..TraceResponse::default() };
         let predicted = predicted.map(|at| service.backends[at].id.0);
-        trace_in_proxy(&mut response, &service, "198.51.100.7:40000".parse().unwrap(), &[], predicted);
+        trace_in_proxy(
+            &mut response,
+            &service,
+            &AddressLists::default(),
+            "198.51.100.7:40000".parse().unwrap(),
+            &[],
+            predicted,
+        );
         (response.new, response.new_by)
     }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 use komainu_proto::cluster::UnservedClient;
 use komainu_proto::domain::{Protocol, Service};
 use komainu_proto::verdict::Verdict;
+use komainu_state::AddressLists;
 
 use self::closed_ports::ClosedPorts;
 pub use self::closed_ports::{VipPort, ports_to_probe};
@@ -43,6 +44,8 @@ pub struct TakenSite {
     pub services: Vec<Service>,
     /// The names in the cluster's certificates.
     pub certified_names: Vec<String>,
+    /// The cluster's address lists.
+    pub address_lists: AddressLists,
 }
 
 /// What the clients of a take-over show about a rollback.

@@ -95,8 +95,8 @@ fn find_cause(site: &TakenSite, client: &UnservedClient) -> Option<Cause> {
         client.reason.parse().ok().filter(|reason| *reason != FailureReason::NoService)?;
     let address: IpAddr = client.address.parse().ok()?;
     let service = site.services.iter().find(|service| service.name == client.place);
-    match service.filter(|service| !service.allows_client(address)) {
-        Some(service) if service.deny.iter().any(|network| network.contains(address)) => None,
+    match service.filter(|service| !site.address_lists.allows_client(service, address)) {
+        Some(service) if site.address_lists.contains(&service.deny, address) => None,
         Some(_) => Some(Cause::NotInAllow),
         None if client.status == STATUS_UNAUTHORIZED => Some(Cause::Password),
         None => Some(Cause::Other(reason)),

@@ -35,7 +35,7 @@ fn serving(served: u64) -> Case {
     let shop = ServiceObservation { name: "shop".into(), after, probe_passes: true, ..Default::default() };
     let services = vec![website("shop", &["shop.example"])];
     Case {
-        site: TakenSite { vips: vec![VIP.into()], services, certified_names: Vec::new() },
+        site: TakenSite { vips: vec![VIP.into()], services, ..TakenSite::default() },
         node: ChangeObservation {
             before_ms: 60_000,
             after_ms: 10_000,

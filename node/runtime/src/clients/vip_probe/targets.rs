@@ -184,7 +184,9 @@ fn build_probe_spec(
     if side == ProbePath::ThroughLocalHostPort && place.cannot_reach_own_vips {
         return Err("the active node cannot connect to its own VIPs, and there is no standby to probe them");
     }
-    if state.is_blocked(from) || (!config.allows_client(from) && !config.mode.is_proxied()) {
+    if state.is_blocked(from)
+        || (!state.address_lists.allows_client(config, from) && !config.mode.is_proxied())
+    {
         return Err("the service's access rules deny the probing node's address");
     }
     let checks_own_port = || serving().all(|b| b.config.checked_port(&config.health) == b.config.port);

@@ -18,8 +18,8 @@ use komainu_packet::plan::{
 };
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain;
-use komainu_proto::network::Network;
 use komainu_proto::network::same_prefix;
+use komainu_proto::network_entry::{NetworkEntry, networks_in};
 use komainu_state::{AllowedTraffic, BackendState, GroupState, ServiceState, State};
 
 /// A forwarding plan, and the services that had to be left out of it.
@@ -103,7 +103,8 @@ fn listeners_in_maintenance(state: &State) -> HashMap<SocketAddr, Vec<ClientRule
 
 fn blocked_clients(state: &State, is_ipv4: bool) -> Arc<[ClientRule]> {
     let networks = state.client_blocks.iter().map(|block| block.network);
-    let of_family: Vec<Network> = networks.filter(|network| network.address().is_ipv4() == is_ipv4).collect();
+    let of_family: Vec<NetworkEntry> =
+        networks.filter(|network| network.address().is_ipv4() == is_ipv4).map(Into::into).collect();
     client_rules(&of_family, false).into()
 }
 
@@ -275,8 +276,10 @@ pub fn balances_per_datagram(service: &domain::Service) -> bool {
     service.protocol == domain::Protocol::Udp && service.udp_flows == domain::UdpFlows::Datagram
 }
 
-fn client_rules(networks: &[Network], allow: bool) -> Vec<ClientRule> {
-    networks.iter().map(|n| ClientRule { network: n.address(), prefix_len: n.prefix_len(), allow }).collect()
+fn client_rules(entries: &[NetworkEntry], allow: bool) -> Vec<ClientRule> {
+    networks_in(entries)
+        .map(|n| ClientRule { network: n.address(), prefix_len: n.prefix_len(), allow })
+        .collect()
 }
 
 /// Returns how the data path treats the flows of a backend that gets no returning clients.

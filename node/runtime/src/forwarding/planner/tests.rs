@@ -51,6 +51,7 @@ fn test_document(kind: CheckType, mode: domain::Mode, backends: u8) -> Document 
             allow: Vec::new(),
             deny: Vec::new(),
             client_rate: None,
+            no_limit_from: Vec::new(),
             slow_start_ms: None,
             encapsulation: None,
             last_port: None,
