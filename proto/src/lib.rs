@@ -42,6 +42,7 @@ pub mod network;
 pub mod network_entry;
 pub mod password;
 pub mod ports;
+pub mod request_path;
 mod stickiness;
 pub mod text;
 pub mod verdict;

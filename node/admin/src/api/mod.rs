@@ -63,6 +63,7 @@ pub mod token_masking;
 pub mod transport;
 pub mod users;
 pub mod visit;
+mod visitor_paths;
 
 pub use context::Context;
 pub use status::{backend_machines, no_backend, ownership};

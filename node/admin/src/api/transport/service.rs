@@ -52,6 +52,7 @@ use crate::api::status::verdict;
 use crate::api::support;
 use crate::api::token_masking;
 use crate::api::users;
+use crate::api::visitor_paths;
 use crate::audit::AUDIT_LOG_TARGET;
 use crate::identity::{self, Caller};
 use crate::invitation::{self, CreatedJoinCode};
@@ -357,7 +358,9 @@ impl Admin for AdminService {
         &self,
         request: Request<ClientRequest>,
     ) -> Result<Response<ClientShowResponse>, Status> {
-        Ok(Response::new(clients::show(&self.context, &request.get_ref().address).await?))
+        let mut response = clients::show(&self.context, &request.get_ref().address).await?;
+        visitor_paths::hide_in_failures(&mut response.failures, &self.caller(&request));
+        Ok(Response::new(response))
     }
 
     async fn client_reset(
@@ -1007,14 +1010,20 @@ impl Admin for AdminService {
         &self,
         request: Request<komainu_proto::admin::FailuresRequest>,
     ) -> Result<Response<komainu_proto::admin::FailuresResponse>, Status> {
-        Ok(Response::new(crate::api::status::failures::list(&self.context, request.into_inner()).await?))
+        let caller = self.caller(&request);
+        let mut response = crate::api::status::failures::list(&self.context, request.into_inner()).await?;
+        visitor_paths::hide_in_failures(&mut response.failures, &caller);
+        Ok(Response::new(response))
     }
 
     async fn requests(
         &self,
         request: Request<RequestsRequest>,
     ) -> Result<Response<RequestsResponse>, Status> {
-        Ok(Response::new(crate::api::status::requests::list(&self.context, request.into_inner()).await?))
+        let caller = self.caller(&request);
+        let mut response = crate::api::status::requests::list(&self.context, request.into_inner()).await?;
+        visitor_paths::hide_in_requests(&mut response.requests, &caller);
+        Ok(Response::new(response))
     }
 
     async fn visit(&self, request: Request<VisitRequest>) -> Result<Response<VisitResponse>, Status> {
