@@ -34,6 +34,7 @@ pub mod domain;
 pub mod error_details;
 pub mod failure;
 pub mod former_defaults;
+pub mod host_pattern;
 pub mod http;
 pub mod ids;
 pub mod keys;

@@ -99,6 +99,7 @@ pub mod redirect;
 mod relaxed_rules;
 mod renamed_groups;
 mod revocations;
+pub mod routing;
 pub mod rules;
 #[cfg(any(test, feature = "sim"))]
 pub mod samples;

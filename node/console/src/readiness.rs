@@ -9,6 +9,7 @@ use komainu_proto::domain::{Health, Mode, Service};
 use komainu_proto::visit::VisitOutcome;
 use komainu_runtime::clients::vip_probe::PENDING_REASON;
 use komainu_state::State;
+use komainu_state::paths::PathPattern;
 use komainu_state::time::unix_time_ms;
 use komainu_view::render::format_count;
 use komainu_view::render::status::{format_endpoint, format_service_endpoints};
@@ -293,7 +294,8 @@ fn website_url(config: &Service, host: Option<&String>) -> String {
     let (scheme, usual_port) = if http.clients_use_tls() { ("https", 443) } else { ("http", 80) };
     let vip: String = if config.vip.is_ipv6() { format!("[{}]", config.vip) } else { config.vip.to_string() };
     let port: String = if config.port == usual_port { String::new() } else { format!(":{}", config.port) };
-    format!("{scheme}://{}{port}{}", host.unwrap_or(&vip), http.paths.first().map_or("/", String::as_str))
+    let path: String = PathPattern::parse(http.paths.first().map_or("/", String::as_str)).example();
+    format!("{scheme}://{}{port}{path}", host.unwrap_or(&vip))
 }
 
 #[cfg(test)]

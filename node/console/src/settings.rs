@@ -5,6 +5,7 @@ use komainu_admin::edit::{
 };
 use komainu_proto::admin::ServiceStatus;
 use komainu_proto::domain::{HealthCheck, Http, Mode, Service};
+use komainu_proto::host_pattern::host_matches;
 
 /// The maximum number of host names or paths that a summary lists.
 const MAX_LISTED_HOSTS_OR_PATHS: usize = 8;
@@ -100,9 +101,8 @@ fn matches_url(service: &Service, url: &str) -> bool {
         None => rest.split([':', '/', '?', '#']).next(),
     };
     let host = host.unwrap_or_default();
-    let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
     let mut names = service.http.iter().flat_map(|http| &http.hosts);
-    names.any(|name| name == host || Some(name) == wildcard.as_ref())
+    names.any(|name| host_matches(name, host))
         || (after_scheme.is_some() && service.addresses().iter().any(|vip| vip.to_string() == host))
 }
 

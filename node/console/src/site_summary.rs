@@ -2,7 +2,7 @@
 
 use komainu_proto::admin::{Certificate, HostCertificate, HostCertificateState};
 use komainu_proto::domain::{Mode, Service};
-use komainu_view::health::host_matches;
+use komainu_proto::host_pattern::host_matches;
 use komainu_view::render::status::format_endpoint;
 
 use crate::certificates::CertificateRow;

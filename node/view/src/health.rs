@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use komainu_proto::admin::{BackendStatus, OverallHealth, ServiceStatus, StatusResponse, Warning};
 use komainu_proto::diagnostics::{ClientEffect, Severity, legacy};
 use komainu_proto::domain::{AdminState, Health};
+use komainu_proto::host_pattern::host_matches;
 use komainu_state::{BackendState, ServiceState, State};
 
 use crate::nouns::format_count;
@@ -129,13 +130,6 @@ pub fn narrow_to_services(mut status: StatusResponse, names: &[String]) -> Statu
     let failed = own.iter().flat_map(failed_backends).count();
     status.health = Some(assess_overall_health(&status.warnings, failed as u64));
     StatusResponse { services: own, ..status }
-}
-
-/// Returns whether a certificate's name, which may be a wildcard, covers `host`.
-pub fn host_matches(name: &str, host: &str) -> bool {
-    let parent = host.split_once('.').map(|(_, parent)| parent);
-    name.eq_ignore_ascii_case(host)
-        || name.strip_prefix("*.").zip(parent).is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
 }
 
 /// Adds the warnings and the overall health to an old status response. Releases up to 0.4.0 send

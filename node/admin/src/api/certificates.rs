@@ -11,6 +11,7 @@ use komainu_http::signing_request::RequestWithKey;
 use komainu_proto::admin::{CertificateAddRequest, CertificateListResponse, HostsWithoutCertificate};
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::error_details;
+use komainu_proto::host_pattern::covering_wildcard;
 use komainu_state::AUTOMATIC_CERTIFICATE_PREFIX;
 use komainu_state::encryption::ClusterKey;
 use komainu_state::{Change, CommandOutcome, State};
@@ -199,7 +200,7 @@ fn services_by_certificate<'s>(
             }
         };
         for host in &http.hosts {
-            let named = [Some(host.clone()), sni::covering_wildcard(host)].into_iter().flatten();
+            let named = [Some(host.clone()), covering_wildcard(host)].into_iter().flatten();
             let matching: Vec<CandidateCertificate<'s>> =
                 named.filter_map(|host| by_host.get(host.as_str())).flatten().copied().collect();
             record_presented(&matching, host);

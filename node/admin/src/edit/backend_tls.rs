@@ -4,7 +4,7 @@ use komainu_config::pem;
 use komainu_health::probe::site::SiteCheck;
 use komainu_proto::admin::BackendCertificate;
 use komainu_proto::domain::{BackendTls, CheckType, HealthCheck, Service};
-use komainu_view::health::host_matches;
+use komainu_proto::host_pattern::{example_host, host_matches};
 use x509_parser::extensions::{ParsedExtension, X509Extension};
 
 use super::key_edit::KeyEdit;
@@ -45,7 +45,7 @@ pub fn pinned_tls_edits(
         service.backends.iter().filter_map(|backend| backend.dns_name.clone()).filter(|_| needs_name);
     let name = server_name(service).into_iter().chain(dns_names).find(is_covered);
     if presented.iter().all(|certificate| certificate.is_trusted_by_system) {
-        let own_names = first.names.iter().map(|name| name.replacen('*', "www", 1));
+        let own_names = first.names.iter().map(|name| example_host(name));
         let name = name.into_iter().chain(own_names).find(is_covered);
         let name = name.ok_or("the certificates of the backends have no name in common")?;
         return Ok(tls_edits(service, Some(BackendTls::Verified), Some(name), None));

@@ -10,6 +10,7 @@ use komainu_health::probe::NetworkProber;
 use komainu_health::probe::visit::{Page, Visit, VisitResult};
 use komainu_proto::cluster::backend_visits::Comparison;
 use komainu_proto::domain::{Backend, BackendId, CheckType, Http, Mode, Protocol, Service};
+use komainu_proto::host_pattern::example_host;
 use komainu_proto::http::{DEFAULT_RESPONSE_TIMEOUT_MS, split_header};
 use komainu_runtime::backends::health_targets::check_target;
 use komainu_state::State;
@@ -120,7 +121,7 @@ fn plan_visit(service: &Service, backend: &Backend) -> Option<Visit> {
 fn start_page(service: &Service, http: &Http, uses_tls: bool) -> Page {
     let is_read_by_proxy = has_http_responses(service);
     let is_https = http.tls || uses_tls && !is_read_by_proxy;
-    let site_name = http.hosts.first().map(|name| name.replace('*', "www"));
+    let site_name = http.hosts.first().map(|name| example_host(name));
     let vip = || SocketAddr::new(service.vip, service.port).to_string();
     let host = site_name.or_else(|| service.health.host.clone()).unwrap_or_else(vip);
     let default_port = format!(":{}", if is_https { HTTPS_PORT } else { HTTP_PORT });

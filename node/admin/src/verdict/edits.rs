@@ -1,6 +1,7 @@
 //! Classifies the edit of one service by what it can do to clients.
 
 use komainu_proto::domain::{AdminState, Backend, Health, Http, Scheduler, Service};
+use komainu_proto::host_pattern::hosts_overlap;
 use komainu_state::{ReplacedCertificate, ServiceState};
 
 /// Clients that pause for this long are common, and the verdict does not wait to see them.
@@ -133,12 +134,7 @@ pub(super) fn may_use_certificate(service: &Service, replaced: &ReplacedCertific
     let Http { tls, hosts, .. } = http(service);
     let mut names =
         replaced.previous.iter().chain([&replaced.new]).flat_map(|certificate| &certificate.hosts);
-    let parent = |name: &str| name.split_once('.').map(|(_, rest)| rest.to_ascii_lowercase());
-    let overlaps = |name: &str, host: &str| {
-        name.eq_ignore_ascii_case(host)
-            || (name.starts_with("*.") || host.starts_with("*.")) && parent(name) == parent(host)
-    };
-    tls && (hosts.is_empty() || names.any(|name| hosts.iter().any(|host| overlaps(name, host))))
+    tls && (hosts.is_empty() || names.any(|name| hosts.iter().any(|host| hosts_overlap(name, host))))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Finds the host names of a form, and the stored certificates that cover them.
 
 use komainu_config::document::normalise_host;
+use komainu_proto::host_pattern::host_matches;
 use komainu_state::time::unix_time_ms;
 use komainu_state::{Certificate, State};
-use komainu_view::health::host_matches;
 
 use crate::form::{FormFields, split_words};
 

@@ -9,8 +9,10 @@ use std::net::SocketAddr;
 use komainu_proto::cluster::NewFailure;
 use komainu_proto::domain::{Document, Http, Mode, Service};
 use komainu_proto::failure::FailureReason;
+use komainu_proto::request_path::hide_tokens;
 use komainu_proto::verdict::Verdict;
 use komainu_state::State;
+use komainu_state::routing::precedence;
 
 use super::scope::ServiceFacts;
 use super::totals::Totals;
@@ -35,7 +37,8 @@ pub fn visitors_of_removed_sites(
             service: old.name.clone(),
             reason: failure.reason.to_string(),
             status: failure.status.into(),
-            detail: format!("{} matched no service", failure.request),
+            // Viewers and alert receivers get this text.
+            detail: format!("{} matched no service", hide_tokens(&failure.request)),
         }));
     }
     visitors
@@ -43,8 +46,7 @@ pub fn visitors_of_removed_sites(
 
 fn would_have_matched(service: &Service, failure: &Failure) -> bool {
     let no_rules = Http::default();
-    let Http { hosts, paths, paths_ignore_case, match_headers, redirect_from, .. } =
-        service.http.as_ref().unwrap_or(&no_rules);
+    let Http { match_headers, redirect_from, .. } = service.http.as_ref().unwrap_or(&no_rules);
     // A request that matches no service is recorded with the address of its listener.
     let is_at_listener = failure.service.parse::<SocketAddr>().is_ok_and(|at| {
         service.addresses().contains(&at.ip())
@@ -52,18 +54,8 @@ fn would_have_matched(service: &Service, failure: &Failure) -> bool {
     });
     let Some((_, target)) = failure.request.split_once(' ') else { return false };
     let (host, path) = target.split_at(target.find('/').unwrap_or(target.len()));
-    let parent = host.split_once('.').map(|(_, parent)| parent);
-    let matches_host = |rule: &String| rule == host || parent.is_some() && rule.strip_prefix("*.") == parent;
-    let fold = |text: &str| if *paths_ignore_case { text.to_ascii_lowercase() } else { text.to_owned() };
-    let matches_path = |rule: &String| match rule.strip_prefix('=') {
-        Some(exact) => fold(path) == fold(exact),
-        None => fold(path).starts_with(&fold(rule)),
-    };
     // The headers of a request are not recorded.
-    is_at_listener
-        && match_headers.is_empty()
-        && (hosts.is_empty() || hosts.iter().any(matches_host))
-        && (paths.is_empty() || paths.iter().any(matches_path))
+    is_at_listener && match_headers.is_empty() && precedence(service, host, path).is_some()
 }
 
 /// Judges the visitors that a service has lost. A few of them may be a forgotten monitor.
@@ -77,4 +69,44 @@ pub(super) fn finding(service: &ServiceFacts, totals: &Totals) -> Option<Finding
         ..MIN_COUNT => Finding::new(Verdict::Unknown, text),
         _ => Finding::harm(name, text),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use komainu_state::{Change, Command};
+
+    use super::*;
+    use crate::failure::tests::failure;
+
+    fn document(path: &str) -> Document {
+        let text = format!(
+            "[[group]]\nname = 'web'\nvips = ['192.0.2.100']\n[[service]]\nname = 'shop'\ngroup = 'web'\n\
+             vip = '192.0.2.100'\nport = 80\nmode = 'http'\nhttp = {{ hosts = ['*.example'], paths = ['{path}'] }}\n\
+             backend = [{{ name = 'be1', address = '192.0.2.11', port = 80 }}]\n"
+        );
+        komainu_config::document::parse("services.toml", &text).unwrap().document
+    }
+
+    #[test]
+    fn visitor_is_matched_as_in_routing_and_named_without_a_token() {
+        let mut state = State::default();
+        let change =
+            Change::Apply { document: document("/other"), if_revision: None, confirm_within_ms: None };
+        state.apply(1, &Command::from_leader(0, change)).unwrap();
+        for (pattern, path, shown) in [
+            ("*.png", "/share/secret.png", Some("/share/(hidden)")),
+            ("*.png", "/a.css", None),
+            ("/api/", "//%61pi/a", Some("//(hidden)")),
+        ] {
+            let lost = Failure {
+                request: format!("GET a.example{path}"),
+                ..failure("192.0.2.100:80", FailureReason::NoService)
+            };
+            let found: Option<NewFailure> =
+                visitors_of_removed_sites(&document(pattern), &state, &[lost]).pop();
+            let expected: Option<String> =
+                shown.map(|path| format!("GET a.example{path} matched no service"));
+            assert_eq!(found.map(|visitor| visitor.detail), expected, "{path}");
+        }
+    }
 }

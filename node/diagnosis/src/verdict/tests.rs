@@ -510,7 +510,7 @@ fn visitors_of_a_removed_host_or_path_stand_out_from_scanners() {
         })
     };
     after("192.0.2.100:80", "b.example/shop/cart", 10)
-        .expect(Verdict::Bad, "GET b.example/shop/cart matched no");
+        .expect(Verdict::Bad, "GET b.example/shop/(hidden) matched no");
     after("192.0.2.100:80", "a.example/api/v1", 1).expect(Verdict::Unknown, "web no longer serves");
     after("192.0.2.100:80", "scanner.example/shop", 10).expect(Verdict::Good, "web served");
     after("192.0.2.100:80", "a.example/.env", 10).expect(Verdict::Good, "web served");

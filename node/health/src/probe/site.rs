@@ -4,6 +4,7 @@
 //! service whenever it changes, so the check cannot disagree with the traffic.
 
 use komainu_proto::domain::{BackendProtocol, BackendTls, CheckType, HealthCheck, Http, Service};
+use komainu_proto::host_pattern::example_host;
 use komainu_proto::http::split_header;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -51,7 +52,7 @@ impl SiteCheck {
         let no_settings = Http::default();
         let http = service.http.as_ref().unwrap_or(&no_settings);
         let exact_host = service.health.host.clone().or_else(|| visitors_host(service, http));
-        let wildcard_host = http.hosts.first().map(|host| host.replacen('*', "www", 1));
+        let wildcard_host = http.hosts.first().map(|host| example_host(host));
         let host = exact_host.clone().or(wildcard_host);
         let rewritten_host = rewritten_host(http).filter(|_| service.health.host.is_none());
         Some(SiteCheck {

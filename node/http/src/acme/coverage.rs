@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use komainu_proto::host_pattern::host_matches;
 use komainu_state::encryption::ClusterKey;
 use komainu_state::{Certificate, CertificateOrder, State};
 use rustls::pki_types::CertificateDer;
@@ -18,8 +19,7 @@ const ASSUMED_LIFETIME_MS: u64 = 90 * 86_400_000;
 
 /// Returns whether one of `names` is `host` or a wildcard for it.
 pub fn covers(names: &[String], host: &str) -> bool {
-    let parent = host.split_once('.').map(|(_, parent)| parent);
-    names.iter().any(|name| name == host || name.strip_prefix("*.").is_some_and(|own| Some(own) == parent))
+    names.iter().any(|name| host_matches(name, host))
 }
 
 /// Returns the certificate that the CA has issued for `order`.

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use komainu_proto::host_pattern::{covering_wildcard, host_matches};
 use komainu_state::Certificate;
 
 /// Maximum number of hosts in one line of the certificate list. HAProxy reads a line into a 64 KiB
@@ -50,7 +51,7 @@ pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64
     }
     let is_presented = |one: &CandidateCertificate<'_>, host: &str| {
         let own = rank_certificate(one.certificate, now_ms);
-        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        let wildcard = covering_wildcard(host);
         [Some(host), wildcard.as_deref()].into_iter().flatten().all(|host| {
             let best = |is_rsa: bool| best.get(&(host, is_rsa));
             best(one.is_rsa).is_none_or(|best| *best <= own)
@@ -62,9 +63,10 @@ pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64
     // ECDSA wildcard even to an exact RSA match.
     let better_below = |one: &CandidateCertificate<'_>, host: &str| -> Vec<&str> {
         let own = rank_certificate(one.certificate, now_ms).0;
-        let Some(parent) = host.strip_prefix("*.").filter(|_| own != (true, true)) else { return Vec::new() };
-        let is_below =
-            |single: &str| single.split_once('.').is_some_and(|(label, rest)| label != "*" && rest == parent);
+        if !host.starts_with("*.") || own == (true, true) {
+            return Vec::new();
+        }
+        let is_below = |single: &str| single != host && host_matches(host, single);
         let better = best.iter().filter(|((single, is_rsa), (valid, ..))| {
             *is_rsa != one.is_rsa && *valid > own && is_below(single)
         });
@@ -140,12 +142,6 @@ pub fn render_per_host_crt_list(
         }
     }
     text + listed
-}
-
-/// Returns the wildcard that covers `host`, such as `*.example.com` for `www.example.com`.
-pub fn covering_wildcard(host: &str) -> Option<String> {
-    let (_, parent) = host.split_once('.').filter(|(label, _)| *label != "*")?;
-    Some(format!("*.{parent}"))
 }
 
 /// Returns the best RSA certificate and the best ECDSA certificate for `host`. If their

@@ -8,6 +8,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use komainu_proto::host_pattern::covering_wildcard;
+
 use super::alteration::{READS_REPLACED_HEADER, is_replaced_header};
 use super::condition::{Condition, Sample, Term, Test};
 use super::translator::Translator;
@@ -591,7 +593,7 @@ fn header_spellings(name: &str, test: &Test) -> Vec<String> {
 
 /// Returns the wildcard entry of `hosts` that matches `host`.
 fn wildcard_of(host: &str) -> String {
-    host.split_once('.').map(|(_, domain)| format!("*.{domain}")).unwrap_or_default()
+    if host.starts_with("*.") { host.to_owned() } else { covering_wildcard(host).unwrap_or_default() }
 }
 
 /// Returns the domains of the wildcard entries, each with its leading dot.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use komainu_proto::admin::{Certificate, ServiceStatus};
 use komainu_proto::domain::{CheckType, Health, Mode, Service};
-use komainu_view::health::host_matches;
+use komainu_proto::host_pattern::host_matches;
 use komainu_view::render::status::{format_endpoint, format_service_endpoints};
 
 use crate::cli::connect::Client;

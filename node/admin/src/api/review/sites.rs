@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use komainu_proto::domain::{Http, Mode, Service};
+use komainu_proto::host_pattern::host_matches;
+use komainu_state::paths::PathPattern;
 
 /// Describes the sites of `old` that none of `services` lists.
 pub(crate) fn lost_sites(old: &Service, services: &[Service]) -> Vec<String> {
@@ -63,17 +65,10 @@ fn serves(new: &Service, old: &Service, host: Option<&str>, path: Option<&str>) 
 
 fn includes_site(service: &Service, host: Option<&str>, path: Option<&str>) -> bool {
     let Some(rules) = &service.http else { return true };
-    let has_host = entries_or_any(&rules.hosts).any(|own| own == host || includes_host(own, host));
-    let has_path = entries_or_any(&rules.paths).any(|own| own == path || includes_path(own, path));
-    has_host && has_path
-}
-
-fn includes_host(pattern: Option<&str>, host: Option<&str>) -> bool {
-    let parent = host.and_then(|host| host.split_once('.')).map(|(_, parent)| parent);
-    pattern.is_none_or(|pattern| parent.is_some() && pattern.strip_prefix("*.") == parent)
-}
-
-fn includes_path(prefix: Option<&str>, path: Option<&str>) -> bool {
-    let path = path.unwrap_or("/").trim_start_matches('=');
-    prefix.is_none_or(|prefix| prefix == "/" || path.starts_with(prefix))
+    let has_host: bool = rules.hosts.is_empty()
+        || host.is_some_and(|host| rules.hosts.iter().any(|own| host_matches(own, host)));
+    let wanted = PathPattern::parse(path.unwrap_or("/"));
+    let includes =
+        |own: &String| PathPattern::parse(own).ignoring_case(rules.paths_ignore_case).includes(&wanted);
+    has_host && (rules.paths.is_empty() || rules.paths.iter().any(includes))
 }

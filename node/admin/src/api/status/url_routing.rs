@@ -1,12 +1,10 @@
 //! Finds the service that the proxy selects for a URL.
 
-use std::cmp::Reverse;
 use std::net::IpAddr;
 
 use hyper::Uri;
-use komainu_proto::domain::{Http, Mode, Service};
 use komainu_state::State;
-use komainu_state::paths::{PathMatch, PathPattern, path_prefixes_to_match};
+use komainu_state::routing::precedence;
 use tonic::Status;
 
 use crate::api::errors;
@@ -45,31 +43,6 @@ pub(super) fn find_service(state: &State, url: &str) -> Result<(String, String),
     Ok((service.name.clone(), remark))
 }
 
-/// Returns the rank of a service that matches. The host counts first, as in the proxy, and then the path.
-pub(crate) fn precedence(service: &Service, host: &str, path: &str) -> Option<(u8, u8, Reverse<usize>)> {
-    let none = Http::default();
-    let http = service.http.as_ref().filter(|_| service.mode == Mode::Http).unwrap_or(&none);
-    let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
-    let has = |name: &str| http.hosts.iter().any(|known| known.eq_ignore_ascii_case(name));
-    let of_host = [has(host), wildcard.is_some_and(|name| has(&name)), http.hosts.is_empty()];
-    let host_rank = of_host.iter().position(|is_match| *is_match)?;
-    let patterns = path_prefixes_to_match(http);
-    let ranks = patterns.iter().filter_map(|entry| {
-        let PathPattern { kind, text, ignores_case } = PathPattern::parse(entry);
-        let path = if ignores_case { path.to_ascii_lowercase() } else { path.to_owned() };
-        let rank = match kind {
-            PathMatch::Exact => (path == text).then_some(0),
-            // A prefix that ends with `?` stands for the whole path.
-            PathMatch::Prefix => {
-                format!("{path}?").starts_with(text).then_some(if text == "/" { 3 } else { 1 })
-            }
-            PathMatch::Suffix => path.ends_with(text).then_some(2),
-        };
-        Some((host_rank as u8, rank?, Reverse(text.len())))
-    });
-    ranks.min()
-}
-
 #[cfg(test)]
 mod tests {
     use komainu_state::{Change, Command};
@@ -98,6 +71,7 @@ mod tests {
         for (url, expected) in [
             ("http://Shop.Example/cart?a=/api/", Some("shop")),
             ("http://shop.example/api/a.png", Some("api")),
+            ("http://shop.example//%61pi/a", Some("api")),
             ("http://shop.example/a.png", Some("pictures")),
             ("http://wiki.example/api/", Some("others")),
             ("http://shop.invalid/", None),

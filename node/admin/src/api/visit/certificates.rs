@@ -3,9 +3,9 @@
 use komainu_http::acme::host_status::host_certificates;
 use komainu_proto::admin::{HostCertificate, HostCertificateState};
 use komainu_proto::domain::Service;
+use komainu_proto::host_pattern::host_matches;
 use komainu_proto::visit::VisitOutcome;
 use komainu_state::State;
-use komainu_view::health::host_matches;
 
 use super::finding::{Finding, VisitCause};
 

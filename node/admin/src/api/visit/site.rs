@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use komainu_health::probe::visit::Page;
 use komainu_proto::domain::{Backend, Document, Http, Mode, Protocol, Service};
+use komainu_proto::host_pattern::example_host;
 use komainu_proto::http::split_header;
+use komainu_state::paths::PathPattern;
+use komainu_state::routing::precedence;
 
-use crate::api::status::url_routing::precedence;
 use crate::edit::{KeyEdit, edit_service};
 
 /// The most host names of a site that are visited.
@@ -48,11 +50,11 @@ impl Site {
             .cloned()
             .collect();
         if names.is_empty() {
-            let of_wildcard = http.hosts.first().map(|host| host.replace('*', "www"));
+            let of_wildcard = http.hosts.first().map(|host| example_host(host));
             let of_check = self.service.health.host.clone().filter(|host| !host.contains(':'));
             names.push(of_wildcard.or(of_check).unwrap_or_else(|| url_host(self.service.vip)));
         }
-        let paths = http.paths.iter().map(|path| path.trim_start_matches('=').replace('*', "/index"));
+        let paths = http.paths.iter().map(|path| PathPattern::parse(path).example());
         let path = paths.min_by_key(String::len).unwrap_or_else(|| "/".to_owned());
         let header = http.match_headers.first().and_then(|line| split_header(line));
         let header =
@@ -85,9 +87,9 @@ impl Site {
         let needs_no_header =
             |service: &&Service| service.http.iter().all(|http| http.match_headers.is_empty());
         let candidates = [&self.service].into_iter().chain(self.neighbours.iter().filter(needs_no_header));
-        let path = page.path.split('?').next().unwrap_or_default();
         let ranked = candidates.filter(accepts).filter(is_named);
-        let ranked = ranked.filter_map(|service| Some((precedence(service, page.name(), path)?, service)));
+        let ranked =
+            ranked.filter_map(|service| Some((precedence(service, page.name(), &page.path)?, service)));
         ranked.min_by_key(|(rank, _)| *rank).map(|(_, service)| service)
     }
 

@@ -12,13 +12,13 @@ use komainu_http::proxy::config::{VISIT_PATH, VISIT_STATUS};
 use komainu_proto::cluster::vip_visit_answer::Outcome;
 use komainu_proto::cluster::{VipVisitAnswer, VipVisitQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::domain::{Service, ServiceId};
+use komainu_proto::host_pattern::host_matches;
 use komainu_proto::http::internal_proxy_address;
 use komainu_runtime::balancer::Balancer;
 use komainu_runtime::clients::vip_probe::PENDING_REASON;
 use komainu_runtime::peers::query_peers;
 use komainu_state::time::unix_time_ms;
 use komainu_state::{ServiceState, State};
-use komainu_view::health::host_matches;
 use tokio::time::Instant;
 use x509_parser::extensions::GeneralName;
 

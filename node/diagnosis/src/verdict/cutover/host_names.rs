@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use komainu_proto::cluster::UnservedClient;
 use komainu_proto::domain::Service;
 use komainu_proto::failure::FailureReason;
+use komainu_proto::host_pattern::host_matches;
 
 use super::rejections::services_at;
 use super::{Crowd, ServedClients, Suspicion, TakenSite};
@@ -27,7 +28,7 @@ pub(super) fn suspicions(
     let suspicion = |((place, host), crowd): ((&str, &str), Crowd<'_>)| {
         let services = services_at(site, place);
         let mut rules = services.iter().flat_map(|service| hosts_of(service));
-        let lacks_only_path = rules.any(|rule| covers(rule, host));
+        let lacks_only_path = rules.any(|rule| host_matches(rule, host));
         let is_certain = !lacks_only_path && belongs_to_site(site, host);
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let is_popular = !is_address && crowd.has_many_addresses() && served.is_large(&crowd);
@@ -47,13 +48,6 @@ pub(super) fn hosts_of(service: &Service) -> &[String] {
     service.http.as_ref().map_or(&[], |http| &http.hosts)
 }
 
-/// Returns whether `name`, which may be a wildcard, stands for `host`.
-fn covers(name: &str, host: &str) -> bool {
-    let parents = name.strip_prefix("*.").zip(host.split_once('.'));
-    name.eq_ignore_ascii_case(host)
-        || parents.is_some_and(|(own, (_, parent))| own.eq_ignore_ascii_case(parent))
-}
-
 /// Returns whether a certificate names `host` itself, or whether it resembles a configured name.
 fn belongs_to_site(site: &TakenSite, host: &str) -> bool {
     site.certified_names.iter().any(|name| name.eq_ignore_ascii_case(host))
@@ -62,7 +56,8 @@ fn belongs_to_site(site: &TakenSite, host: &str) -> bool {
 
 fn has_only_certified_hosts(site: &TakenSite, services: &[&Service]) -> bool {
     let mut hosts = services.iter().flat_map(|service| hosts_of(service)).peekable();
-    hosts.peek().is_some() && hosts.all(|host| site.certified_names.iter().any(|name| covers(name, host)))
+    hosts.peek().is_some()
+        && hosts.all(|host| site.certified_names.iter().any(|name| host_matches(name, host)))
 }
 
 /// Returns whether two names are equal apart from a leading `www` and a typing error.

@@ -12,6 +12,7 @@ use std::os::fd::OwnedFd;
 
 use komainu_config::pem::{self, CERTIFICATE_LABEL, CRL_LABEL};
 use komainu_proto::domain::TlsProfile;
+use komainu_proto::host_pattern::covering_wildcard;
 
 use crate::proxy::model::{FrontendTlsSettings, HaproxyConfigModel, Listener, Pool, RouteTarget};
 use crate::proxy::process;
@@ -167,7 +168,7 @@ fn hosts_with_different_client_ca<'m>(model: &'m HaproxyConfigModel, pool: &Pool
         let reaches_pool = |host: &str| {
             let whole = listener.routes.get(&(host.to_owned(), "/".to_owned()));
             let matches_wildcard = wildcards.contains("*")
-                || sni::covering_wildcard(host).is_some_and(|own| wildcards.contains(own.as_str()));
+                || covering_wildcard(host).is_some_and(|own| wildcards.contains(own.as_str()));
             matches_wildcard && whole.is_none_or(|route| route.default_target.is_none())
         };
         let others = listener.tls_by_host.iter().filter(|(_, tls)| {

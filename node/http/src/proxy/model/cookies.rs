@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use komainu_proto::domain::{Backend, Service};
+use komainu_proto::host_pattern::covering_wildcard;
 
 /// The sticky session cookie names that have been assigned to services so far.
 ///
@@ -60,9 +61,7 @@ impl<'a> CookieNames<'a> {
 
 /// Returns the broader patterns that match `host`: the wildcard of its parent domain, and `*`.
 fn wildcards_matching_host(host: &str) -> Vec<String> {
-    let parent =
-        host.split_once('.').filter(|(first, _)| *first != "*").map(|(_, parent)| format!("*.{parent}"));
-    parent.into_iter().chain((host != "*").then(|| "*".to_owned())).collect()
+    covering_wildcard(host).into_iter().chain((host != "*").then(|| "*".to_owned())).collect()
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use komainu_proto::host_pattern::covering_wildcard;
+
 use super::{HaproxyConfigModel, Listener, RouteTarget};
-use crate::proxy::sni::covering_wildcard;
 
 /// Returns the names of the services that can receive requests for a protected host. A host is
 /// protected if it has `users` or `auth_url` on any path or port.
