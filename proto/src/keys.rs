@@ -563,7 +563,7 @@ macro_rules! http_keys {
             paths: Vec<String>;
             /// Ignore case in paths
             ///
-            /// The entries of `paths` match upper-case and lower-case ASCII letters alike.
+            /// The paths in `paths`, `redirects` and `responses` match upper-case and lower-case ASCII letters alike.
             paths_ignore_case: bool;
             /// TLS termination
             ///
@@ -787,14 +787,16 @@ macro_rules! http_keys {
             ///
             /// The proxy compresses text, scripts and JSON with gzip for clients that accept it.
             ///
-            /// Responses that a backend has compressed, and event streams, pass unchanged.
+            /// Responses that a backend has compressed, and event streams, pass unchanged. So do plain text and CSV
+            /// with a HAProxy before 3.0.
             compression: bool;
             /// Fixed responses
             ///
             /// Each entry has a path, a status and a text, such as `/robots.txt 200 User-agent: *\nDisallow: /`.
             /// A final `/*` matches all paths below. A service with an entry for `/*` needs no backends.
             ///
-            /// The first match counts, after the access rules and `redirects`. `\n` stands for a line break. The
+            /// The first match counts, after the access rules and `redirects`. `\n` stands for a line break, unless
+            /// the status ends with a colon: the text after `200:` and one space or line break is served unchanged. The
             /// path's extension, or else a leading `<` or `{`, decides the content type. The limit is 100 entries
             /// of 16 KiB each, and 64 KiB in total.
             responses: Vec<String>;

@@ -1,5 +1,7 @@
 //! Parses the entries of the key `redirects`.
 
+use crate::paths::{NormalPath, PathMatch, PathPattern};
+
 /// The statuses of a redirect (RFC 9110 §15.4).
 const STATUSES: [u16; 5] = [301, 302, 303, 307, 308];
 /// Browsers do not cache this status, so a wrong entry can be corrected.
@@ -39,6 +41,26 @@ impl<'a> PathRedirect<'a> {
         let redirect = PathRedirect { path, is_prefix, target, keeps_rest, status };
         redirect.check()?;
         Ok(redirect)
+    }
+
+    /// Returns the pattern of the requested paths.
+    pub fn pattern(&self) -> PathPattern<'a> {
+        PathPattern::exact_or_prefix(self.path, self.is_prefix)
+    }
+
+    /// Returns whether the target is another spelling of a path that `pattern` matches, as with `/%7Eanna /~anna`.
+    /// Clients would be redirected forever if that pattern applied to every spelling.
+    pub fn leads_to_other_spelling_of(&self, pattern: PathPattern<'_>) -> bool {
+        let target: &str = self.target.split(['?', '#']).next().unwrap_or_default();
+        let path: &str = match target.split_once("://").filter(|_| !target.starts_with('/')) {
+            Some((_, rest)) => rest.find('/').map_or("/", |start| &rest[start..]),
+            None => target,
+        };
+        let without_parameters: &str = path.split(';').next().unwrap_or_default();
+        let is_same_spelling: bool = path
+            .strip_prefix(pattern.text)
+            .is_some_and(|rest| rest.is_empty() || pattern.kind == PathMatch::Prefix);
+        !is_same_spelling && pattern.matches(&NormalPath::new(without_parameters))
     }
 
     /// Returns whether the query of the request follows the target.

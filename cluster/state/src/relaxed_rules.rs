@@ -11,12 +11,16 @@ use komainu_proto::domain::{Backend, Document, Http, Service};
 use komainu_proto::former_defaults::FORMAT_OF_CURRENT_DEFAULTS;
 use komainu_proto::network_entry::networks_in;
 
+use super::fixed_response::has_newer_syntax;
 use super::paths::has_exact_path_or_suffix;
 
 /// The replication format of the first release that accepts backends with a loopback address.
 const MIN_FORMAT_FOR_LOOPBACK_BACKENDS: u8 = 7;
 /// The replication format of the first release that accepts exact paths and suffixes in `paths`.
 const MIN_FORMAT_FOR_PATH_PATTERNS: u8 = 8;
+/// The replication format of the first release that accepts unchanged texts in `responses`, and `paths_ignore_case`
+/// without `paths`.
+const MIN_FORMAT_FOR_UNCHANGED_TEXTS: u8 = 13;
 
 /// A setting that is valid only because a validation rule was relaxed. Earlier releases reject it.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +29,18 @@ pub(super) struct BackwardIncompatibleSetting {
     pub(super) min_replication_format: u8,
     /// The setting's path, with a description.
     pub(super) path: &'static str,
+}
+
+/// Searches `services` for a newer form of `responses` or `paths_ignore_case`.
+fn newer_content_rule(services: &[Service]) -> Option<BackwardIncompatibleSetting> {
+    let path: &str = services.iter().flat_map(|service| &service.http).find_map(|http| {
+        if http.paths_ignore_case && http.paths.is_empty() {
+            return Some("services[].http.paths_ignore_case without paths");
+        }
+        let is_newer: bool = http.responses.iter().any(|entry| has_newer_syntax(entry));
+        is_newer.then_some("services[].http.responses with a colon or CRLF after the status")
+    })?;
+    Some(BackwardIncompatibleSetting { min_replication_format: MIN_FORMAT_FOR_UNCHANGED_TEXTS, path })
 }
 
 /// Searches `services` for a health check whose timeout exceeds its interval.
@@ -76,7 +92,9 @@ fn setting_needing_newest_format(services: &[Service]) -> Option<BackwardIncompa
 pub(super) fn document_setting_needing_newest_format(
     document: &Document,
 ) -> Option<BackwardIncompatibleSetting> {
-    if let Some(setting) = long_timeout_in_document(document) {
+    if let Some(setting) =
+        newer_content_rule(&document.services).or_else(|| long_timeout_in_document(document))
+    {
         return Some(setting);
     }
     let is_on_balancer =
@@ -97,7 +115,9 @@ pub(super) fn document_setting_needing_newest_format(
 pub(super) fn added_service_setting_needing_newest_format(
     service: &Service,
 ) -> Option<BackwardIncompatibleSetting> {
-    if let Some(setting) = long_timeout_in_services([service]) {
+    if let Some(setting) =
+        newer_content_rule(std::slice::from_ref(service)).or_else(|| long_timeout_in_services([service]))
+    {
         return Some(setting);
     }
     let path = "service.http.auth_url with a loopback address or a VIP";

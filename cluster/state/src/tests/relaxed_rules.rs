@@ -18,6 +18,23 @@ fn required_replication_format(change: Change) -> u8 {
 }
 
 #[test]
+fn unchanged_text_and_case_without_paths_need_format_13() {
+    for (entry, paths_ignore_case, format) in [
+        ("/a 200 b: c", false, 12),
+        ("/a 200: b", false, 13),
+        ("/a 200\r\nb", false, 13),
+        ("/a 403", true, 13),
+    ] {
+        let mut d = three_backend_document();
+        d.services[0].http =
+            Some(Http { responses: vec![entry.to_owned()], paths_ignore_case, ..Http::default() });
+        for change in [apply_document_change(&d), add_service_change(&d.services[0])] {
+            assert_eq!(required_replication_format(change), format, "{entry:?}");
+        }
+    }
+}
+
+#[test]
 fn several_vips_outside_mode_http_need_format_5() {
     let mut d = three_backend_document();
     d.groups[0].vips.push(ip("192.0.2.101"));

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::{BackendTls, Http, Mode, Protocol, Service, TlsProfile};
+use komainu_proto::host_pattern::covering_wildcard;
 use komainu_proto::http::{FRAMING_HEADERS, is_url, parse_header_match, split_header};
 use komainu_proto::http_keys;
 use komainu_proto::keys::FieldPath;
@@ -185,7 +186,7 @@ impl Validator<'_> {
             let action = "move exact paths, suffixes and paths_ignore_case to a service without backend_path";
             self.reject(&path.key("backend_path"), "", reason, action);
         }
-        if http.paths_ignore_case && http.paths.is_empty() {
+        if http.paths_ignore_case && http.paths.is_empty() && !paths::has_own_path_rules(http) {
             let reason = "this key has no effect without paths";
             self.reject(&path.key("paths_ignore_case"), true, reason, "add paths, or remove this key");
         }
@@ -693,8 +694,7 @@ fn to_lowercase_host_names<'a>(names: impl Iterator<Item = &'a String>) -> HashS
 fn hosts_without_certificate_coverage<'a>(http: &'a Http, names: &HashSet<String>) -> Vec<&'a str> {
     let lacks = |host: &&str| {
         let host = host.to_ascii_lowercase();
-        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
-        !names.contains(&host) && !wildcard.is_some_and(|wildcard| names.contains(&wildcard))
+        !names.contains(&host) && !covering_wildcard(&host).is_some_and(|wildcard| names.contains(&wildcard))
     };
     http.hosts.iter().map(String::as_str).filter(lacks).collect()
 }

@@ -72,7 +72,7 @@ pub(super) fn format_field_text(input: ValueKind, value: &Value) -> String {
         // Escape CR and LF to keep each entry on one line. Health check steps interpret these
         // escapes as the original characters.
         ValueKind::LineList | ValueKind::BackendList | ValueKind::TableList => {
-            entries.iter_mut().for_each(|entry| *entry = entry.replace('\r', "\\r").replace('\n', "\\n"));
+            entries.iter_mut().for_each(|entry| *entry = escape_line_breaks(entry));
             entries.join("\n")
         }
         ValueKind::StatusRange => {
@@ -81,6 +81,18 @@ pub(super) fn format_field_text(input: ValueKind, value: &Value) -> String {
         }
         _ => entries.join(" "),
     }
+}
+
+fn escape_line_breaks(entry: &str) -> String {
+    entry.replace('\r', "\\r").replace('\n', "\\n")
+}
+
+/// Returns the entry of the list `before` that a line shows, or else the line itself. An entry that the user has not
+/// edited thus keeps its line breaks and outer spaces.
+fn entry_of_line<'a>(line: &'a str, before: Option<&'a Value>) -> &'a str {
+    let entries = before.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+    let mut altered = entries.filter(|entry| entry.contains(['\r', '\n']) || entry.trim() != *entry);
+    altered.find(|entry| escape_line_breaks(entry).trim() == line).unwrap_or(line)
 }
 
 fn scalar_text(value: &Value) -> String {
@@ -132,6 +144,9 @@ pub(super) fn parse_field_text(
         }
         ValueKind::Multiline => text.replace("\r\n", "\n").into(),
         ValueKind::WordList => split_words(text).into(),
+        ValueKind::LineList if key.ends_with("responses") => {
+            lines().map(|line| entry_of_line(line, before)).collect::<Vec<_>>().into()
+        }
         ValueKind::LineList => lines().collect::<Vec<_>>().into(),
         ValueKind::BackendList => {
             let before = tables_in(before);
@@ -278,5 +293,19 @@ fn split_port(endpoint: &str) -> (String, Option<Value>) {
     match endpoint.rsplit_once(':').filter(|_| endpoint.parse::<IpAddr>().is_err()) {
         Some((host, port)) => (host.to_owned(), Some(integer_or_string(port))),
         None => (endpoint.to_owned(), None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_keeps_its_line_breaks_when_another_one_is_added() {
+        let entry: &str = "/a 200:\r\n b\n";
+        let before = Value::from(vec![entry]);
+        let text: String = format_field_text(ValueKind::LineList, &before) + "\r\n/b 404";
+        let parsed = parse_field_text("http.responses", ValueKind::LineList, &text, Some(&before));
+        assert_eq!(parsed, Ok(Some(Value::from(vec![entry, "/b 404"]))));
     }
 }

@@ -11,8 +11,10 @@ pub mod custom_lines;
 mod headers;
 mod identity;
 pub(super) mod ordinary_requests;
+mod path_redirects;
 mod paths;
 mod request;
+mod service_paths;
 mod tcp;
 pub mod tls;
 
@@ -27,7 +29,7 @@ use komainu_proto::http::{
 use self::tls::{CIPHERS, deny_client_ca_mismatch, ignored_verify_errors, require_matching_sni};
 use super::model::{ClientPolicy, HaproxyConfigModel, Listener, Pool, RouteTarget, ServiceSuspensionReason};
 use super::quote::quote;
-use super::redirect::{render_path_redirects, render_redirect};
+use super::redirect::render_redirect;
 use super::routes::target_name;
 use super::servers::{self, BackendSectionFilePaths, HaproxyServers};
 use super::{blocked_clients, failure_log, passthrough, persistence, response_times, routes, stick_table};
@@ -123,7 +125,8 @@ pub fn render(
         // resumed session would skip the client certificate check.
         out += "  tune.ssl.cachesize 0\n";
     }
-    if model.listeners.values().any(Listener::routes_by_path) {
+    let normalises_paths = |pool: &Pool| service_paths::normalises_paths(&pool.proxy_settings);
+    if model.listeners.values().any(Listener::routes_by_path) || model.pools.iter().any(normalises_paths) {
         // `normalize-uri` is experimental in both HAProxy 2.6 and 3.0.
         out += "  expose-experimental-directives\n";
     }
@@ -424,26 +427,17 @@ fn render_backend(
             deny_client_ca_mismatch(out, model, pool);
         }
     }
+    service_paths::render_normalisation(out, http);
     render_client_policy(out, pool, locations);
     if let Some(maintenance) = &pool.maintenance {
         maintenance.render_http_rule(out, locations.sorry_page.is_some());
     }
     identity::render_certificate_header_rule(out, http);
     access::render_auth_rules(out, pool);
-    if let Some(limit) = http.max_body_bytes {
-        // With chunked encoding, `req.body_size` counts only the data that arrived with the headers. In
-        // HTTP/2, it can also miss the announced length. For HTTP/2, wait briefly for the body first. An
-        // early response would reset the stream, and curl would not show that response.
-        let _ = write!(
-            out,
-            "  acl is-too-large req.hdr_val(content-length) gt {limit}\n  \
-             acl is-too-large req.body_size gt {limit}\n  \
-             http-request wait-for-body time 1s if is-too-large {{ req.ver -m beg 2 }}\n  \
-             http-request deny deny_status 413 content-type text/plain string \"the request is too large\" if is-too-large\n"
-        );
-    }
-    render_path_redirects(out, &http.redirects);
+    content::render_body_limit(out, http);
+    path_redirects::render_rules(out, http);
     content::render_fixed_responses(out, http);
+    service_paths::render_ambiguous_path_rules(out, http);
     content::render_compression(out, http);
     if let Some(url) = &http.redirect_to {
         render_redirect(out, &quote(&url.replace('%', "%%")), "");

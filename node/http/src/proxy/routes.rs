@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use komainu_state::paths::{PathMatch, PathPattern};
+use komainu_state::paths::{PathMatch, PathPattern, canonical_path};
 
 use super::config::if_all;
 use super::model::{HeaderMatch, Listener, Route, RouteTarget};
@@ -18,7 +18,8 @@ use super::redirect::render_redirect;
 
 /// The value of `txn.to` for a path that a backend may read as a path of a protected service.
 const AMBIGUOUS_TARGET: &str = "ambiguous";
-const REJECT_AMBIGUOUS_PATH: &str =
+/// The rule that rejects a path that backends read in different ways. It lacks its condition.
+pub const REJECT_AMBIGUOUS_PATH: &str =
     "http-request return status 400 content-type text/plain string \"the path is ambiguous\"";
 /// The rule that stores the parent domain of the host, for wildcards.
 const SET_DOMAIN: &str = "http-request set-var(txn.domain) var(txn.host),field(2,.,0)";
@@ -35,8 +36,15 @@ pub fn render_acls(out: &mut String, listener: &Listener) {
         };
     }
     if listener.routes_by_path() {
-        *out += "  acl looks-odd var(txn.path) -m sub %2F. %2F%2F %3B %5C\n  acl looks-odd path -m sub %00\n";
+        render_odd_path_acl(out, "txn.path");
     }
+}
+
+/// Writes the ACL `looks-odd`, which matches a path that may need normalisation. `variable` holds the path in the
+/// encoding of [`canonical_path`].
+pub fn render_odd_path_acl(out: &mut String, variable: &str) {
+    let _ = writeln!(out, "  acl looks-odd var({variable}) -m sub %2F. %2F%2F %3B %5C");
+    *out += "  acl looks-odd path -m sub %00\n";
 }
 
 /// Writes the rules that store a service in `txn.to` if `condition` holds and the path needs no normalisation.
@@ -457,45 +465,9 @@ pub fn target_name(target: &RouteTarget) -> String {
     }
 }
 
-/// Encodes a path as HAProxy's `url_dec,url_enc` does. Unreserved characters (RFC 3986 §2.3) stay
-/// literal, and all others are percent-encoded. The exception is a literal `?`, which marks the end
-/// of the path.
-fn canonical_path(path: &str) -> String {
-    let bytes = path.as_bytes();
-    let digit = |at: usize| bytes.get(at).and_then(|b| char::from(*b).to_digit(16));
-    let (mut out, mut at) = (String::with_capacity(path.len() + 8), 0);
-    while let Some(&byte) = bytes.get(at) {
-        let (byte, len) = match (byte, digit(at + 1), digit(at + 2)) {
-            (b'%', Some(high), Some(low)) => ((high * 16 + low) as u8, 3),
-            _ => (byte, 1),
-        };
-        at += len;
-        let _ = match byte {
-            b'?' if len == 1 => write!(out, "?"),
-            b'-' | b'.' | b'_' | b'~' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => {
-                write!(out, "{}", char::from(byte))
-            }
-            _ => write!(out, "%{byte:02X}"),
-        };
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn paths_are_compared_in_canonical_encoding() {
-        for (written, compared) in [
-            ("/", "%2F"),
-            ("/api/v1-a_b.c~", "%2Fapi%2Fv1-a_b.c~"),
-            ("/%61%2f%20'", "%2Fa%2F%20%27"),
-            ("/100%/%+1%", "%2F100%25%2F%25%2B1%25"),
-        ] {
-            assert_eq!(canonical_path(written), compared);
-        }
-    }
 
     #[test]
     fn hosts_with_the_same_services_share_header_rules() {

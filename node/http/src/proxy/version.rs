@@ -8,6 +8,9 @@ use super::process;
 
 /// The oldest release that supports the generated configuration. Debian 12 ships it.
 const MIN_VERSION: (u32, u32) = (2, 6);
+/// With compression, earlier releases hold back the end of a streamed line until more data arrives. They also end an
+/// HTTP/2 response normally if the backend dies, which a client cannot notice without the `Content-Length`.
+pub const FIRST_VERSION_WITH_SAFE_COMPRESSION: (u32, u32) = (3, 0);
 
 /// A problem and its remedy.
 pub type ProblemAndRemedy = (String, &'static str);
@@ -37,6 +40,12 @@ pub fn describe_version() -> String {
     installed_version().unwrap_or_else(|(text, _)| text)
 }
 
+/// Returns whether a result of [`describe_version`] names a release before [`FIRST_VERSION_WITH_SAFE_COMPRESSION`].
+pub fn has_unsafe_compression(description: &str) -> bool {
+    let release: Option<(u32, u32)> = description.strip_prefix("HAProxy ").and_then(parse_release);
+    release.is_some_and(|release| release < FIRST_VERSION_WITH_SAFE_COMPRESSION)
+}
+
 /// Returns the numbers of the installed version, such as `[2, 6, 12]`. Blocks while it runs HAProxy.
 pub(super) fn installed_version_numbers() -> Option<Vec<u32>> {
     installed_version().ok()?.rsplit(' ').next()?.split('.').map(|part| part.parse().ok()).collect()
@@ -63,8 +72,13 @@ pub fn installed_version() -> Result<String, ProblemAndRemedy> {
 /// Returns the version in the output of `haproxy -v`, and whether it is supported.
 fn parse_version(output: &str) -> Option<(&str, bool)> {
     let version = output.split_once("version ")?.1.split([' ', '-', '\n']).next()?;
+    Some((version, parse_release(version)? >= MIN_VERSION))
+}
+
+/// Returns the first two numbers of a version.
+fn parse_release(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map(|part| part.parse::<u32>().ok());
-    Some((version, (numbers.next()??, numbers.next()??) >= MIN_VERSION))
+    Some((numbers.next()??, numbers.next()??))
 }
 
 #[cfg(test)]
@@ -82,5 +96,7 @@ mod tests {
         ] {
             assert_eq!(parse_version(output), expected, "{output}");
         }
+        let descriptions = ["HAProxy 2.10.1", "HAProxy 3.0.11", "HAProxy is not installed"];
+        assert_eq!(descriptions.map(has_unsafe_compression), [true, false, false]);
     }
 }

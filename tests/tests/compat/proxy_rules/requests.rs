@@ -114,8 +114,15 @@ impl RequestGenerator {
         if self.has_acme_challenge && self.rng.random_bool(0.2) {
             request.target = format!("/.well-known/acme-challenge/{ACME_TOKEN}");
         }
+        let ordinary_target: String = request.target.clone();
         for _ in 0..*[0, 0, 1, 1, 1, 1, 1, 2, 3].choose(&mut self.rng).unwrap() {
             oddities::add_oddity(&mut self.rng, &mut request, host);
+        }
+        // Up to release 0.11.0, `redirects` matched only one spelling of a path.
+        let is_respelled: bool =
+            ["//", "/.", ";", "\\", "%"].iter().any(|part| request.target.contains(part));
+        if is_respelled && listener.has_key("redirects = [") {
+            request.target = ordinary_target;
         }
         // Whether HAProxy can repeat a request with a body depends on when the body arrives.
         let may_close = request.body_length == 0 || request.method == "POST";
