@@ -26,6 +26,7 @@ fn describe_access_key_removal(key: &str) -> &'static str {
         "http.auth_url" => "requests are no longer authenticated",
         "http.client_ca" => "clients no longer need a certificate",
         "http.client_crl" => "revoked client certificates are accepted again",
+        "http.haproxy" => "a custom rule that rejects requests is removed or changed",
         _ => "more clients are allowed",
     }
 }
@@ -244,9 +245,37 @@ catalogue! {
             => format!("protection is removed: {}", describe_access_key_removal(key)),
             "if this is not intended, put the setting back";
 
-        /// The change removes more than 20 access control settings.
+        /// The change lets more addresses in without a login.
+        AccessWidened "access_widened" Warning [service, key] { service: String, key: String, example: String }
+            => format!("more clients get in without a login, such as {example}"),
+            "if this is not intended, list only the networks that you trust";
+
+        /// More proxies are trusted on a port where a client's address grants access.
+        TrustedProxiesWidened "trusted_proxies_widened" Warning [service, key]
+            { service: String, key: String, example: String }
+            => format!("more hosts on this port, such as {example}, can claim any client address, and so get in \
+                without a login"),
+            "list only proxies that replace the address that a client claims";
+
+        /// Protected requests would reach a backend through a service or a path with weaker rules.
+        ProtectedPageOpened "protected_page_opened" Warning [service] { service: String, page: String }
+            => format!("protected pages such as {page} are now served to more clients without a login"),
+            format!("if this is not intended, protect these pages in {service} too");
+
+        /// The access rules are too large to be compared completely.
+        AccessNotCompared "access_not_compared" Warning [] {}
+            => "the access rules are too large to find out whether more clients get in without a login",
+            "review the list of differences";
+
+        /// Compression is turned on, and a balancer has a HAProxy before 3.0.
+        CompressionWithOldProxy "compression_with_old_proxy" Warning [] { nodes: String }
+            => format!("HAProxy on {nodes} is older than 3.0, so compression can delay streamed JSON and HTML, and \
+                an HTTP/2 client may take part of a file for the whole if a backend dies"),
+            "upgrade HAProxy, or let the backends send `Cache-Control: no-transform` with such responses";
+
+        /// The change removes or weakens more than 20 access control settings.
         MoreProtectionRemoved "more_protection_removed" Warning [] { count: u64 }
-            => format!("{count} more access control settings are removed"),
+            => format!("{count} more access control settings are removed or weakened"),
             "review the list of differences";
 
         /// A new VIP, port, protocol or mode closes open connections.

@@ -25,8 +25,8 @@ use super::dns_names::{self, Placeholders};
 use super::prediction::predict_commit;
 use super::validation::{self, ClusterFacts, InvalidConfig};
 use super::{
-    access_control_warnings, address_in_use, disruption, drains, older_clients, placement, proxy_reload,
-    size_limits, stale_health,
+    access_control_warnings, address_in_use, compression, disruption, drains, older_clients, placement,
+    proxy_reload, size_limits, stale_health,
 };
 use crate::api::context::Context;
 use crate::api::status::verdict::pending_verdict;
@@ -95,6 +95,9 @@ async fn review(
     review.costs_clients = !side_effects.is_empty() || predicts_outage(&trial);
     review.warnings.extend(side_effects.into_iter().chain(trial));
     review.warnings.extend(defaults_warning.take());
+    if let Some(document) = document.as_ref().filter(|_| adds_settings) {
+        review.warnings.extend(compression::old_proxy_warning(context, state, document).await);
+    }
     if matches!(change, Change::Confirm { .. }) {
         review.warnings.extend(hand_back::running_holder_warnings(context, state).await);
     }
@@ -509,7 +512,7 @@ fn side_effect_warnings(state: &State, change: &Change, document: Option<&Docume
             drains::drained_machine_warnings(state, document),
         ]
         .concat(),
-        (Change::Rollback { .. }, Some(document)) => {
+        (Change::Rollback { .. } | Change::ServiceRemove { .. }, Some(document)) => {
             access_control_warnings::removed_access_control_warnings(state, document)
         }
         (Change::BackendAdmin { service, backend, admin, .. }, _) if *admin != AdminState::Enabled => {

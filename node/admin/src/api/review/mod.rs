@@ -12,7 +12,7 @@
 //! | All steps in order | [`changes`], and [`managed`] for the services of managers |
 //! | Authorise | `authorization`, `exposure`, `dns_names`, `mixed_releases` |
 //! | Validate | `older_clients`, `validation`, `size_limits`, `address_in_use`, `separate_subnets` |
-//! | Preview | `disruption`, `proxy_reload`, `access_control_warnings` |
+//! | Preview | `disruption`, `proxy_reload`, `access_control_warnings`, `compression` |
 //! | Try | `check_trial`, `stale_health` |
 //! | Commit, in a dry run | `prediction` |
 
@@ -22,6 +22,7 @@ mod authorization;
 pub mod backend_certificates;
 pub mod changes;
 pub(super) mod check_trial;
+mod compression;
 mod disruption;
 mod dns_names;
 mod drains;
@@ -40,4 +41,5 @@ mod stale_health;
 pub(crate) mod tracked_ports;
 mod validation;
 
+pub use access_control_warnings::list_update_warnings;
 pub use validation::{CHECKS_THAT_NEED_A_CLUSTER, validate_offline};
