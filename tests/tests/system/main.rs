@@ -43,6 +43,7 @@ mod flow_sync;
 mod flows;
 mod group_hooks;
 mod grpc;
+mod guards;
 mod health;
 mod health_check_responses;
 mod history;
