@@ -12,6 +12,7 @@
 //! - [`login`]: the users for HTTP basic authentication.
 //! - [`network`]: IP networks in CIDR notation.
 //! - [`network_entry`]: the entries of keys that take client networks or address lists.
+//! - [`network_notation`]: IP networks as other programs write them.
 //! - [`ports`]: the ports and port ranges of virtual services and of local delivery.
 //! - [`error_details`]: the structured reasons for a rejected call, carried in a gRPC status.
 //! - [`diff_display`]: the formatting of configuration values in diffs.
@@ -41,6 +42,7 @@ pub mod keys;
 pub mod login;
 pub mod network;
 pub mod network_entry;
+pub mod network_notation;
 pub mod password;
 pub mod ports;
 pub mod request_path;

@@ -27,7 +27,6 @@ mod interface;
 pub mod invariants;
 mod keepalived;
 mod keys;
-mod network;
 mod notes;
 mod output;
 mod persistence;

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use komainu_proto::network::Network;
+use komainu_proto::network_notation::parse_network;
 
 use super::condition::{Acls, Condition, Sample, Test};
 use crate::interface::Error;
 use crate::keys::Keys;
-use crate::network::parse_network;
 use crate::notes::Notes;
 use crate::source::{Sources, Statement};
 

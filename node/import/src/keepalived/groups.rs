@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use komainu_proto::network::Network;
+use komainu_proto::network_notation::parse_network;
 
 use super::vrrp::Instance;
 use crate::keys::Names;
-use crate::network::parse_network;
 use crate::notes::Notes;
 use crate::plan::{Group, MAX_TRACKED_CHECKS, Plan};
 use crate::source::shown_name;

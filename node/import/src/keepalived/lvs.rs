@@ -7,11 +7,11 @@ use super::context::{Context, INVALID_VALUE, note_all, note_unknown};
 use super::parser::Block;
 use super::scripts;
 use crate::keys::{Keys, Names};
-use crate::network::prefix_length;
 use crate::notes::Notes;
 use crate::plan::{Port, Program, Service, note_unchecked_backend, set_check_ports};
 use crate::source::{StatementId, shown_name};
 use crate::word_list::is_listed;
+use komainu_proto::network_notation::prefix_length;
 
 /// The default of `persistence_timeout` without a value.
 const DEFAULT_PERSISTENCE_MS: u64 = 360_000;

@@ -6,11 +6,11 @@
 use std::net::IpAddr;
 
 use komainu_proto::network::Network;
+use komainu_proto::network_notation::parse_network;
 
 use super::context::note_all;
 use super::parser::Block;
 use super::vrrp::{Instance, Vip};
-use crate::network::parse_network;
 use crate::word_list::is_listed;
 
 /// The maximum number of routes and rules that are examined. Longer lists are left to the hooks.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use komainu_proto::network::Network;
+use komainu_proto::network_notation::parse_network;
 
 use super::context::{Context, INVALID_VALUE, UNKNOWN, note_all, note_unknown};
 use super::parser::Block;
@@ -11,7 +12,6 @@ use super::track::{self, Tracked};
 use super::{routes, scripts};
 use crate::interface::{Error, MissingFact};
 use crate::keys::Names;
-use crate::network::parse_network;
 use crate::notes::Notes;
 use crate::source::{StatementId, shown_name};
 use crate::word_list::is_listed;

@@ -1,8 +1,8 @@
-//! IP networks as the imported formats write them.
+//! IP networks as other programs and published lists write them.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use komainu_proto::network::Network;
+use crate::network::Network;
 
 /// Parses an address with an optional prefix length or netmask. Host bits may be set.
 pub fn parse_network(text: &str) -> Option<Network> {
