@@ -69,6 +69,25 @@ impl AddressLists {
         service.allows_client(client, |name| self.search(name, client))
     }
 
+    /// Returns whether the `allow` key of `service` names only lists, and they have no network from which a client
+    /// could reach the service. Such a service admits nobody.
+    pub fn leaves_allow_empty(&self, service: &Service) -> bool {
+        // A trusted proxy can report clients of either family.
+        let trusts_proxies: bool = service
+            .http
+            .iter()
+            .any(|http| !http.forwarded_from.is_empty() || !http.proxy_protocol_from.is_empty());
+        let has_ipv4: bool = trusts_proxies || service.addresses().iter().any(IpAddr::is_ipv4);
+        let has_ipv6: bool = trusts_proxies || service.addresses().iter().any(IpAddr::is_ipv6);
+        let is_useless = |list: &AddressList| {
+            let ipv4_count: usize = list.networks.ipv4_count();
+            (!has_ipv4 || ipv4_count == 0) && (!has_ipv6 || ipv4_count == list.networks.len())
+        };
+        let names_useless_list =
+            |entry: &NetworkEntry| entry.list_name().and_then(|name| self.get(name)).is_some_and(is_useless);
+        !service.allow.is_empty() && service.allow.iter().all(names_useless_list)
+    }
+
     fn search(&self, name: &str, address: IpAddr) -> Option<Network> {
         self.get(name)?.networks.longest_match(address)
     }

@@ -269,6 +269,7 @@ impl State {
                 self.put_certificate_and_verify(command, certificate, *within_ms, None)
             }
             Change::CertificateRemove { certificate } => self.remove_certificate(command, certificate),
+            Change::AddressList(change) => self.change_address_list(command, change),
             Change::ClientBlock { network, reason, duration_ms } => {
                 self.block_client(command, *network, reason, *duration_ms)
             }

@@ -11,6 +11,7 @@ use komainu_proto::domain::{
     AdminState, Backend, BackendId, Document, GroupId, Health, NodeId, Service, ServiceId, UserRole,
 };
 use komainu_proto::network::Network;
+use komainu_proto::network_entry::lists_in;
 use serde::{Deserialize, Serialize};
 
 use super::automatic_certificates::AutomaticOrderEdit;
@@ -28,6 +29,7 @@ use super::saved::SavedState;
 use super::user::{PasswordHash, SecondFactor};
 use crate::author::AUTOMATIC_CHANGE_AUTHOR;
 use crate::deployment_step::{DeploymentTarget, MinAvailable, VerificationResult};
+use crate::network_set::NetworkSet;
 use crate::node_identity::NodeIdentity;
 use crate::outcome::ProposalId;
 use crate::pool_records::PoolRecord;
@@ -81,7 +83,7 @@ impl Command {
             .change
             .find_backward_incompatible_setting()
             .map_or(formats::FIRST_REPLICATION_FORMAT, |setting| setting.min_replication_format);
-        out[0] = formats::COMMAND_KEYS_BY_FORMAT.min_format_version_for_json(&out[1..]).max(least);
+        out[0] = formats::COMMAND_KEYS_BY_FORMAT.required_format(&out[1..], least);
         out
     }
 
@@ -296,6 +298,9 @@ pub enum Change {
         /// The certificate's name.
         certificate: String,
     },
+
+    /// Changes an address list.
+    AddressList(AddressListChange),
 
     /// Blocks a client on all services, or replaces its block.
     ClientBlock {
@@ -696,6 +701,10 @@ impl Change {
                     services,
                 })
             }
+            Change::AddressList(_) => Some(relaxed_rules::ADDRESS_LISTS),
+            Change::ServiceMaintenance { settings: Some(settings), .. } => {
+                lists_in(&settings.allow).next().map(|_| relaxed_rules::ADDRESS_LISTS)
+            }
             Change::Merge { offered, .. } => offered.backward_incompatible_setting(),
             // An empty list counts as absent, but an earlier release could not decode the command.
             Change::HistoryDiscard { .. } => Some(relaxed_rules::BackwardIncompatibleSetting {
@@ -722,6 +731,34 @@ impl Change {
             }
             _ => None,
         }
+    }
+}
+
+/// A change of an address list.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AddressListChange {
+    /// Creates or replaces a list.
+    Put {
+        name: String,
+        networks: NetworkSet,
+        /// The change is rejected unless the list has this digest. `None` requires that it does not exist.
+        replaced_digest: Option<u64>,
+        /// The added and removed networks, for the event.
+        summary: String,
+    },
+    /// Changes nothing, and is rejected unless the list has this digest. Without it, a node that lags behind could
+    /// mistake an update for a repetition.
+    Keep { name: String, digest: u64 },
+    /// Deletes a list that nothing names.
+    Delete { name: String },
+}
+
+impl AddressListChange {
+    /// Returns the name of the list.
+    pub fn name(&self) -> &str {
+        let (Self::Put { name, .. } | Self::Keep { name, .. } | Self::Delete { name }) = self;
+        name
     }
 }
 

@@ -60,6 +60,13 @@ impl State {
                 .collect()
         });
         compare(&mut lines, sides, |state| {
+            let items = state.address_lists.iter().map(|list| {
+                let size = format!("{} networks", list.networks.len());
+                (format!("address list \"{}\"", list.name), (size, &list.networks))
+            });
+            items.collect()
+        });
+        compare(&mut lines, sides, |state| {
             let blocks = state.client_blocks.iter();
             blocks
                 .map(|b| (format!("client {}", b.network), ("blocked".to_owned(), (&b.reason, b.end_ms()))))

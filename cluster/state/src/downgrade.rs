@@ -12,7 +12,9 @@ use super::events::EventKind;
 use super::formats::STATE_KEYS_BY_FORMAT;
 use super::model::{BackendState, PendingConfirm, Revision, State};
 use super::outcome::{CommandOutcome, Rejection};
-use super::relaxed_rules::{BackwardIncompatibleSetting, document_setting_needing_newest_format};
+use super::relaxed_rules::{
+    ADDRESS_LISTS, BackwardIncompatibleSetting, document_setting_needing_newest_format,
+};
 use super::saved::{Conflict, SavedState};
 
 const FIRST_FORMAT_WITH_AUTOMATIC_CERTIFICATES: u8 = 13;
@@ -56,6 +58,14 @@ impl State {
     }
 
     fn obstacle_outside_history(&self, format: u8) -> Option<String> {
+        if let Some(list) = self.address_lists.iter().next()
+            && format < ADDRESS_LISTS.min_replication_format
+        {
+            let name = &list.name;
+            return Some(format!(
+                "address lists: remove \"@{name}\" from all services, and run `komainu address-list delete {name}`"
+            ));
+        }
         if let Some(place) = unsupported_setting(self.document(), format) {
             return Some(format!("{place}: the setting is in the active configuration"));
         }
@@ -166,6 +176,9 @@ impl State {
 
     /// Searches every stored configuration for settings that need a [relaxed](super::relaxed_rules) rule.
     pub(super) fn backward_incompatible_setting(&self) -> Option<BackwardIncompatibleSetting> {
+        if !self.address_lists.is_empty() {
+            return Some(ADDRESS_LISTS);
+        }
         newest_relaxed_setting(&self.full_document(), &self.history, self.pending.as_deref(), &self.conflicts)
     }
 }
@@ -173,6 +186,9 @@ impl State {
 impl SavedState {
     /// See [`State::backward_incompatible_setting`].
     pub(super) fn backward_incompatible_setting(&self) -> Option<BackwardIncompatibleSetting> {
+        if !self.address_lists.is_empty() {
+            return Some(ADDRESS_LISTS);
+        }
         newest_relaxed_setting(&self.document, &self.history, self.pending.as_deref(), &self.conflicts)
     }
 }

@@ -118,8 +118,17 @@ impl AllowedJsonKeys {
 }
 
 impl JsonKeysByFormatVersion {
+    /// Returns the lowest replication format from `least` on that can express `json`.
+    pub(super) fn required_format(&self, json: &[u8], least: u8) -> u8 {
+        // The search reads the JSON once for each format, which takes long if it has large address lists.
+        if least == NEWEST_REPLICATION_FORMAT {
+            return least;
+        }
+        self.min_format_version_for_json(json).max(least)
+    }
+
     /// Returns the lowest replication format that can express `json`.
-    pub(super) fn min_format_version_for_json(&self, json: &[u8]) -> u8 {
+    fn min_format_version_for_json(&self, json: &[u8]) -> u8 {
         let found = (FIRST_REPLICATION_FORMAT..)
             .zip(&self.0)
             .find(|(_, known)| known.first_unknown_key(json).is_none());

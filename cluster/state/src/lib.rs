@@ -39,6 +39,7 @@
 
 mod active_backup;
 mod address_list;
+mod address_lists;
 mod alerts;
 mod allowed_traffic;
 pub mod api;
@@ -123,10 +124,11 @@ mod users;
 mod validate;
 
 pub use address_list::{AddressList, AddressLists, MAX_ADDRESS_LISTS, MAX_LISTED_NETWORKS};
+pub use address_lists::AddressListUse;
 pub use automatic_certificates::{AUTOMATIC_CERTIFICATE_PREFIX, AutomaticOrderEdit, HTTP_CHALLENGE_PORT};
 pub use certificate::{Certificate, ReplacedCertificate, SigningRequest};
 pub use certificates::{MAX_CERTIFICATES, MAX_ENCRYPTED_CERTIFICATE_LEN};
-pub use change::{Change, Command, HealthUpdate, MAX_COMMAND_LEN};
+pub use change::{AddressListChange, Change, Command, HealthUpdate, MAX_COMMAND_LEN};
 pub use client_block::ClientBlock;
 pub use client_blocks::{BLOCK_DURATION_RANGE_MS, MAX_CLIENT_BLOCKS};
 pub use comparison::{ChangedKey, ConfigItem, Difference, compare_documents};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use komainu_proto::diagnostics::EventData;
 use komainu_proto::domain::ServiceId;
+use komainu_proto::network_entry::lists_in;
 
 use crate::address_list::AddressLists;
 use crate::apply::check_duration_range;
@@ -93,6 +94,9 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let active = self.find_service(service)?.maintenance.as_ref().map(|active| &active.settings);
         settings.map(MaintenanceSettings::check).transpose()?;
+        for name in settings.iter().flat_map(|settings| lists_in(&settings.allow)) {
+            self.find_address_list(name)?;
+        }
         // Repeating a duration moves the end.
         let is_changed = active != settings || settings.is_some_and(|new| new.duration_ms.is_some());
         if is_changed {

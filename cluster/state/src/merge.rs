@@ -220,6 +220,7 @@ impl State {
         let reported = self.alerts.as_ref().map_or(from_now_on, |alerts| alerts.reported.clone());
         self.alerts = (!saved.receivers.is_empty())
             .then(|| Arc::new(Alerts { receivers: saved.receivers.clone(), reported }));
+        self.address_lists.clone_from(&saved.address_lists);
         self.put_config(command, &saved.document);
         self.restore_maintenance(command, &saved.service_maintenance);
         self.restore_client_blocks(command, &saved.client_blocks);

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use komainu_proto::domain::{Backend, Document, Http, Service};
 use komainu_proto::former_defaults::FORMAT_OF_CURRENT_DEFAULTS;
-use komainu_proto::network_entry::networks_in;
+use komainu_proto::network_entry::{lists_in, networks_in};
 
 use super::fixed_response::has_newer_syntax;
 use super::paths::has_exact_path_or_suffix;
@@ -41,6 +41,14 @@ fn newer_content_rule(services: &[Service]) -> Option<BackwardIncompatibleSettin
         is_newer.then_some("services[].http.responses with a colon or CRLF after the status")
     })?;
     Some(BackwardIncompatibleSetting { min_replication_format: MIN_FORMAT_FOR_UNCHANGED_TEXTS, path })
+}
+
+/// An address list, or its name in a key. Earlier releases cannot decode such an entry, although they know the key.
+pub(super) const ADDRESS_LISTS: BackwardIncompatibleSetting =
+    BackwardIncompatibleSetting { min_replication_format: 13, path: "address lists" };
+
+fn names_address_list(service: &Service) -> bool {
+    service.network_keys().into_iter().any(|(_, entries)| lists_in(entries).next().is_some())
 }
 
 /// Searches `services` for a health check whose timeout exceeds its interval.
@@ -92,6 +100,9 @@ fn setting_needing_newest_format(services: &[Service]) -> Option<BackwardIncompa
 pub(super) fn document_setting_needing_newest_format(
     document: &Document,
 ) -> Option<BackwardIncompatibleSetting> {
+    if document.services.iter().any(names_address_list) {
+        return Some(ADDRESS_LISTS);
+    }
     if let Some(setting) =
         newer_content_rule(&document.services).or_else(|| long_timeout_in_document(document))
     {
@@ -115,6 +126,9 @@ pub(super) fn document_setting_needing_newest_format(
 pub(super) fn added_service_setting_needing_newest_format(
     service: &Service,
 ) -> Option<BackwardIncompatibleSetting> {
+    if names_address_list(service) {
+        return Some(ADDRESS_LISTS);
+    }
     if let Some(setting) =
         newer_content_rule(std::slice::from_ref(service)).or_else(|| long_timeout_in_services([service]))
     {

@@ -69,6 +69,7 @@ impl Change {
                     | Change::ApplyAndVerify { .. }
                     | Change::ApplyAndTakeOver { .. }
                     | Change::ManagedServices(_)
+                    | Change::AddressList(_)
             )
         {
             return Ok(());
@@ -114,6 +115,7 @@ impl Change {
             | Change::UserEnrol { name, .. } => {
                 vec![("user", name)]
             }
+            Change::AddressList(change) => vec![("address list", change.name())],
             Change::LoginRemove { name } => vec![("method", name)],
             Change::AlertPut { receiver } => vec![("receiver", &receiver.name)],
             Change::AlertRemove { receiver } => vec![("receiver", receiver)],

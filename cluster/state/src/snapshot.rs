@@ -13,7 +13,7 @@ impl State {
             .expect("serialising the cluster state to JSON in memory cannot fail, because all its map keys are strings");
         let of_settings = self.backward_incompatible_setting().map(|setting| setting.min_replication_format);
         let least = of_settings.unwrap_or_default().max(self.lineage.required_format());
-        out[0] = formats::STATE_KEYS_BY_FORMAT.min_format_version_for_json(&out[1..]).max(least);
+        out[0] = formats::STATE_KEYS_BY_FORMAT.required_format(&out[1..], least);
         out
     }
 

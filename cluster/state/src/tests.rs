@@ -1,6 +1,7 @@
 //! Tests of the replicated state machine.
 
 mod active_backup;
+mod address_lists;
 mod alerts;
 mod backup_and_slow_start;
 mod busy;

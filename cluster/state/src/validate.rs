@@ -33,6 +33,7 @@ macro_rules! ranges {
     };
 }
 
+mod address_lists;
 mod affinity;
 mod backends;
 mod groups;
@@ -42,6 +43,7 @@ mod logins;
 mod services;
 mod tcp;
 
+use super::address_list::AddressLists;
 use super::limits::{
     MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS_PER_GROUP,
     MAX_SERVICES, MAX_TRACKED_CHECKS,
@@ -81,6 +83,8 @@ pub struct ValidationContext {
     /// The host names of each certificate, or `None` if the certificates are unknown.
     certificate_hosts: Option<Vec<Vec<String>>>,
     has_dns_provider: bool,
+    /// The address lists, or `None` if they are unknown.
+    address_lists: Option<AddressLists>,
 }
 
 impl ValidationContext {
@@ -104,6 +108,7 @@ impl ValidationContext {
             machine_addresses: Vec::new(),
             certificate_hosts: Some(state.certificates.iter().map(|c| c.hosts.clone()).collect()),
             has_dns_provider: state.dns_provider.is_some(),
+            address_lists: Some(state.address_lists.clone()),
         }
     }
 
@@ -159,6 +164,7 @@ pub fn validate(
         Validator::check_groups,
         Validator::check_addresses,
         Validator::check_services,
+        Validator::check_address_lists,
         Validator::check_http_services,
         Validator::check_tcp_services,
         Validator::check_automatic_certificates,

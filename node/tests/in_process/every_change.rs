@@ -52,7 +52,9 @@ macro_rules! apply_every_kind {
         fn kind_of(change: &Change) -> &'static str {
             match change {
                 $(Change::$kind { .. } => stringify!($kind),)*
-                Change::DnsProvider(_) | Change::AutomaticOrders { .. } => unreachable!("this kind needs the newest format"),
+                Change::DnsProvider(_) | Change::AutomaticOrders { .. } | Change::AddressList(_) => {
+                    unreachable!("this kind needs the newest format")
+                }
             }
         }
         vec![$({

@@ -240,6 +240,21 @@ catalogue! {
             => format!("the drain cannot see idle connections of {services}, because they are not tracked"),
             "check them on the backend, and set track_connections = true for later drains";
 
+        /// The address lists in `allow` have no network from which a client could reach the service.
+        AllowedListsEmpty "allowed_lists_empty" Warning [service] { service: String }
+            => "the service admits nobody, because its address lists have no network of its address family",
+            "add networks to a list, or remove this key to admit everybody";
+
+        /// An update of an address list shuts out clients with an open connection or a recent request.
+        ClientsShutOut "clients_shut_out" Warning [list] { list: String, clients: String, count: u64 }
+            => format!("the change shuts out {count} of the current clients: {clients}"),
+            "check that this is intended";
+
+        /// The new contents of an address list look like a failed download.
+        AddressListNeedsForce "address_list_needs_force" Warning [list] { list: String, reason: String }
+            => format!("{reason}, so a download may have failed"),
+            "check the input, or use --force if this is intended";
+
         /// The change removes an access control setting.
         ProtectionRemoved "protection_removed" Warning [service, key] { service: String, key: String }
             => format!("protection is removed: {}", describe_access_key_removal(key)),

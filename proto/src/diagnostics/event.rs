@@ -109,6 +109,14 @@ catalogue! {
         MaintenanceEnded "maintenance_ended" Info [] {}
             => "the maintenance ended";
 
+        /// An address list was created or changed.
+        AddressListChanged "address_list_changed" Info [] { list: String, networks: u64, changes: String }
+            => format!("address list {list}: {changes} ({networks} in all)");
+
+        /// An address list was deleted.
+        AddressListDeleted "address_list_deleted" Info [] { list: String }
+            => format!("address list {list} was deleted");
+
         /// A client was blocked on all services.
         ClientBlocked "client_blocked" Info [] { client: String, reason: String, duration_s: u64 }
             => describe_block(client, reason, *duration_s);

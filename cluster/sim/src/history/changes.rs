@@ -5,10 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use komainu_proto::domain::{
     AdminState, Backend, CheckType, Group, Health, HealthCheck, Mode, NodeId, Role, Service, UserRole,
 };
+use komainu_proto::network::Network;
+use komainu_proto::network_entry::NetworkEntry;
 use komainu_state::api::NodeIdentity;
 use komainu_state::{
-    AcmeAccount, Certificate, Change, Grant, HealthUpdate, LoginMethod, MaintenanceSettings, ManagedChange,
-    PasswordHash, PoolRecord, Receiver, ReportedAlerts, SigningRequest, State,
+    AcmeAccount, AddressListChange, Certificate, Change, Grant, HealthUpdate, LoginMethod,
+    MaintenanceSettings, ManagedChange, NetworkSet, PasswordHash, PoolRecord, Receiver, ReportedAlerts,
+    SigningRequest, State,
 };
 
 use crate::random::Random;
@@ -79,6 +82,18 @@ pub(crate) fn service(number: u64) -> Box<Service> {
     })
 }
 
+/// Replaces or deletes the only address list.
+fn address_list_change(state: &State, number: u64, deletes: bool) -> Option<AddressListChange> {
+    let name = "blocked".to_owned();
+    let replaced_digest: Option<u64> = state.address_lists.get(&name).map(|list| list.networks.digest());
+    if deletes && replaced_digest.is_some() {
+        return Some(AddressListChange::Delete { name });
+    }
+    let network = Network::containing_address(IpAddr::from((number as u32).to_be_bytes()), 32)?;
+    let networks = NetworkSet::from_iter([network]);
+    Some(AddressListChange::Put { name, networks, replaced_digest, summary: String::new() })
+}
+
 /// Returns a random change that fits `state`, unless the state lacks what the change needs.
 /// `number` is unique to this change.
 pub(super) fn random_change(r: &mut Random, state: &State, number: u64) -> Option<Change> {
@@ -93,7 +108,8 @@ pub(super) fn random_change(r: &mut Random, state: &State, number: u64) -> Optio
     let (node, flag) = (NodeId(1 + r.below(2)), r.below(2) == 0);
     let receiver = format!("r{}", r.below(3));
     let mut document = state.document();
-    document.services.push(*service(number));
+    let deny = state.address_lists.iter().map(|list| NetworkEntry::List(list.name.clone())).filter(|_| flag);
+    document.services.push(Service { deny: deny.collect(), ..*service(number) });
     // An address moves between the groups in two steps, which a merge may have to do at once.
     let moving = IpAddr::from([10, 9, 9, 9]);
     match document.groups.iter_mut().find(|group| group.vips.contains(&moving)) {
@@ -139,6 +155,7 @@ pub(super) fn random_change(r: &mut Random, state: &State, number: u64) -> Optio
             admin: AdminState::Enabled,
             deadline_ms: None,
         },
+        16 if number.is_multiple_of(2) => Change::AddressList(address_list_change(state, number, flag)?),
         16 => Change::Switchover { group: "g0".to_owned(), to: flag.then_some(node) },
         17 if number.is_multiple_of(3) => match state.client_blocks.first() {
             Some(block) => Change::ClientUnblock { network: block.network },

@@ -62,6 +62,7 @@ fn administrators_change(command: &Command) -> Option<Vec<Access>> {
         | Change::GuardedDrain { .. }
         | Change::EnableAndVerify { .. }
         | Change::ServiceMaintenance { .. }
+        | Change::AddressList(_)
         | Change::ClientBlock { .. }
         | Change::ClientUnblock { .. }
         | Change::CertificatePut { .. }

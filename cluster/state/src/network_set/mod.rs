@@ -35,8 +35,8 @@ struct Unpacked {
 }
 
 impl NetworkSet {
-    /// Returns `None` if the text is damaged.
-    fn from_packed(packed: String) -> Option<NetworkSet> {
+    /// Reads the result of [`NetworkSet::packed`]. Returns `None` if the text is damaged.
+    pub fn from_packed(packed: String) -> Option<NetworkSet> {
         let mut len: usize = 0;
         let mut ipv4_count: usize = 0;
         packing::unpack(&packed, |network| {
@@ -47,6 +47,11 @@ impl NetworkSet {
         let digest = u128::from_le_bytes(*hash.first_chunk()?);
         let contents = Contents { packed: packed.into(), digest, len, ipv4_count, unpacked: OnceLock::new() };
         Some(NetworkSet(Arc::new(contents)))
+    }
+
+    /// Returns the compact text in which the set is stored.
+    pub fn packed(&self) -> &str {
+        &self.0.packed
     }
 
     /// Returns the number of networks.
@@ -81,7 +86,16 @@ impl NetworkSet {
 
     /// Returns the most specific network that contains `address`.
     pub fn longest_match(&self, address: IpAddr) -> Option<Network> {
-        let prefix_lens = self.unpacked().prefix_lens.iter();
+        self.search(address, u8::MAX)
+    }
+
+    /// Returns the most specific network that includes all of `network`.
+    pub fn most_specific_including(&self, network: Network) -> Option<Network> {
+        self.search(network.address(), network.prefix_len())
+    }
+
+    fn search(&self, address: IpAddr, max_prefix_len: u8) -> Option<Network> {
+        let prefix_lens = self.unpacked().prefix_lens.iter().filter(|len| **len <= max_prefix_len);
         let mut candidates = prefix_lens.filter_map(|len| Network::containing_address(address, *len));
         candidates.find(|network| self.has(*network))
     }

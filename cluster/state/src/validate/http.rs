@@ -454,7 +454,7 @@ impl Validator<'_> {
         ] {
             if networks.len() > MAX_TRUSTED_PROXY_NETWORKS {
                 let reason = format!("there can be at most {MAX_TRUSTED_PROXY_NETWORKS} networks");
-                let action = "merge adjacent networks";
+                let action = super::services::USE_ADDRESS_LIST;
                 self.reject(&path.key(field), networks.len(), reason, action);
             }
         }

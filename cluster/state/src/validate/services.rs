@@ -12,6 +12,11 @@ use super::{
     quote_for_error_message, request,
 };
 
+/// Maximum number of entries in `no_limit_from`.
+const MAX_EXEMPT_NETWORKS: usize = 100;
+/// The remedy for a key with too many networks.
+pub(super) const USE_ADDRESS_LIST: &str =
+    "load the networks with `komainu address-list load NAME FILE`, and write \"@NAME\" here";
 /// Maximum length of a description in characters.
 const MAX_DESCRIPTION_CHARS: usize = 200;
 
@@ -80,15 +85,19 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks the `allow` and `deny` lists.
+    /// Checks the `allow`, `deny` and `no_limit_from` lists.
     fn check_client_acls(&mut self, path: &FieldPath, service: &Service) {
+        if service.no_limit_from.len() > MAX_EXEMPT_NETWORKS {
+            let reason = format!("there can be at most {MAX_EXEMPT_NETWORKS} networks");
+            self.reject(&path.key("no_limit_from"), service.no_limit_from.len(), reason, USE_ADDRESS_LIST);
+        }
         let count = service.allow.len() + service.deny.len();
         if count > MAX_CLIENT_NETWORKS {
             let reason = format!(
                 "the allow and deny lists together can have at most {MAX_CLIENT_NETWORKS} \
                  networks"
             );
-            return self.reject(&path.key("deny"), count, reason, "merge adjacent networks");
+            return self.reject(&path.key("deny"), count, reason, USE_ADDRESS_LIST);
         }
         // A trusted proxy can report clients of either family.
         let trusts_proxies = service

@@ -131,6 +131,7 @@ fn config_after_change(state: &State, change: &Change) -> Result<Option<Document
         | Change::EnableAndVerify { .. }
         | Change::BackendVerdict { .. }
         | Change::ServiceMaintenance { .. }
+        | Change::AddressList(_)
         | Change::ClientBlock { .. }
         | Change::ClientUnblock { .. }
         | Change::MaintenanceExpired { .. }

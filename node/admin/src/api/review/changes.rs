@@ -11,8 +11,8 @@ use komainu_proto::diagnostics::{ChangeWarning, EventData, FieldWarning};
 use komainu_proto::domain::{AdminState, Document, UserRole};
 use komainu_proto::error_details;
 use komainu_state::{
-    Change, CommandOutcome, ConfigDiff, DeploymentTarget, EventKind, FormerHolder, Rejection, ServiceState,
-    State,
+    AddressListChange, Change, CommandOutcome, ConfigDiff, DeploymentTarget, EventKind, FormerHolder,
+    Rejection, ServiceState, State,
 };
 use tokio::runtime::Handle;
 use tonic::Status;
@@ -586,6 +586,10 @@ fn describe_change(change: &Change) -> String {
         Change::CertificatePut { certificate } | Change::CertificatePutAndVerify { certificate, .. } => {
             format!("certificate add {}", certificate.name)
         }
+        Change::AddressList(AddressListChange::Put { name, summary, .. }) => {
+            format!("address-list {name}: {summary}")
+        }
+        Change::AddressList(AddressListChange::Delete { name }) => format!("address-list delete {name}"),
         Change::ClientBlock { network, .. } => format!("client block {network}"),
         Change::ClientUnblock { network } => format!("client unblock {network}"),
         Change::SigningRequestAdd { request } => format!("certificate csr create {}", request.name),
