@@ -11,11 +11,13 @@
 //! | [`invitation`] | Join codes, which add a node or replace a dead one. |
 //! | [`backup`] | Backup content and its encrypted file. |
 //! | [`edit`] | The export without defaults, the changed values of a revision, and edits of single keys. |
+//! | [`address_file`] | The files from which address lists are loaded. |
 //! | [`export_notes`] | What an export leaves out. |
 //! | [`login_settings`] | The encrypted settings of OpenID Connect, LDAP and second factors. |
 //! | [`shared_console`] | The login sessions and the certificate that all web consoles share. |
 //! | [`name_hint`] | Suggestions for misspelt names. |
 
+pub mod address_file;
 pub mod alerting;
 pub mod alerts;
 pub mod api;

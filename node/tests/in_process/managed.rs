@@ -162,7 +162,8 @@ async fn every_call_needs_its_role_and_a_manager_changes_only_its_own_services()
     for call in pool.get_service_by_name("komainu.admin.v1.Admin").unwrap().methods() {
         // Without `dry_run`, these calls need an operator.
         let needed = match call.name() {
-            "Apply" | "BackendDrain" => "operator",
+            "Apply" | "BackendDrain" | "AddressListLoad" | "AddressListAdd" | "AddressListRemove"
+            | "AddressListDelete" => "operator",
             name => komainu_admin::api::roles::minimum_role(name).as_str(),
         };
         let expected = [needed != "viewer", needed != "viewer", needed == "admin", false];

@@ -15,6 +15,7 @@
 //! | [`users`], [`logins`], `revocations` | Manage console users, login methods and revoked admin certificates. |
 //! | `alerts`, `secrets` | Manage alert receivers, and export data for backups. |
 //! | [`clients`], [`client_blocks`] | Follow, reset and block a client. |
+//! | `address_lists` | Reads and changes address lists, and finds the clients that a change shuts out. |
 //! | `deployments` | Guards drains, and verifies returning backends. |
 //! | [`conflicts`] | Lists the states that conflict with the active one. |
 //! | `downgrade` | Checks whether an earlier release can read the files of every node. |
@@ -30,6 +31,7 @@
 //! | [`context`], [`errors`] | Provide the calls' dependencies, and convert errors to gRPC statuses. |
 
 pub mod acme_orders;
+mod address_lists;
 mod alerts;
 mod certificate_preview;
 pub mod certificates;

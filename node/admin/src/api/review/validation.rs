@@ -25,7 +25,7 @@ use crate::api::context::Context;
 use crate::api::status::no_backend;
 
 /// The checks that [`validate_offline`] omits.
-pub const CHECKS_THAT_NEED_A_CLUSTER: &str = "roles, node names, certificates, DNS names, addresses in use, the balancers' subnets and changed health checks";
+pub const CHECKS_THAT_NEED_A_CLUSTER: &str = "roles, node names, certificates, address lists, DNS names, addresses in use, the balancers' subnets and changed health checks";
 
 /// What validation knows about the cluster and its networks.
 #[derive(Default)]

@@ -14,7 +14,7 @@ use crate::api::errors;
 use crate::api::query::query_node;
 
 const DEFAULT_LIMIT: u32 = 50;
-const MAX_LIMIT: u32 = 2000;
+pub(crate) const MAX_LIMIT: u32 = 2000;
 
 /// A valid request.
 struct Filter<'a> {

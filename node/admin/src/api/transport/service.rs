@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use crate::api::acme_orders;
+use crate::api::address_lists;
 use crate::api::alerts;
 use crate::api::certificate_preview;
 use crate::api::certificates;
@@ -398,6 +399,61 @@ impl Admin for AdminService {
         let state = self.context.replicated_state();
         let blocks = state.client_blocks.iter().map(|block| client_blocks::to_message(block)).collect();
         Ok(Response::new(ClientBlockListResponse { blocks }))
+    }
+
+    async fn address_list_list(
+        &self,
+        _: Request<AddressListListRequest>,
+    ) -> Result<Response<AddressListListResponse>, Status> {
+        Ok(Response::new(address_lists::list(&self.context.replicated_state())))
+    }
+
+    async fn address_list_get(
+        &self,
+        request: Request<AddressListGetRequest>,
+    ) -> Result<Response<AddressListGetResponse>, Status> {
+        Ok(Response::new(address_lists::get(self.context.replicated_state(), request.into_inner()).await?))
+    }
+
+    async fn address_list_load(
+        &self,
+        request: Request<AddressListChangeRequest>,
+    ) -> Result<Response<AddressListChangeResponse>, Status> {
+        let caller = self.authorize(&request, "AddressListLoad")?;
+        let operation = address_lists::Operation::Load;
+        Ok(Response::new(
+            address_lists::update(&self.context, operation, request.into_inner(), &caller).await?,
+        ))
+    }
+
+    async fn address_list_add(
+        &self,
+        request: Request<AddressListChangeRequest>,
+    ) -> Result<Response<AddressListChangeResponse>, Status> {
+        let caller = self.authorize(&request, "AddressListAdd")?;
+        let operation = address_lists::Operation::Add;
+        Ok(Response::new(
+            address_lists::update(&self.context, operation, request.into_inner(), &caller).await?,
+        ))
+    }
+
+    async fn address_list_remove(
+        &self,
+        request: Request<AddressListChangeRequest>,
+    ) -> Result<Response<AddressListChangeResponse>, Status> {
+        let caller = self.authorize(&request, "AddressListRemove")?;
+        let operation = address_lists::Operation::Remove;
+        Ok(Response::new(
+            address_lists::update(&self.context, operation, request.into_inner(), &caller).await?,
+        ))
+    }
+
+    async fn address_list_delete(
+        &self,
+        request: Request<AddressListDeleteRequest>,
+    ) -> Result<Response<AddressListChangeResponse>, Status> {
+        let caller = self.authorize(&request, "AddressListDelete")?;
+        Ok(Response::new(address_lists::delete(&self.context, request.into_inner(), &caller).await?))
     }
 
     async fn backend_set_admin(
