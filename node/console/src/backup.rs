@@ -86,13 +86,14 @@ async fn create_backup(
     let exported = site.export_config(visitor, None).await?;
     let members = call!(site, visitor, node_list, NodeListRequest {}).await?.members;
     let status = call!(site, visitor, status, StatusRequest { local_only: true }).await?;
+    let address_lists = site.api.replicated_state().address_lists.clone();
     // Deriving the backup's encryption key needs 64 MiB of memory. Take the semaphore that limits
     // password hashing, so that only one such operation runs at a time.
     let _turn = site.password_hashing_permit.acquire().await;
     let config = site.config.clone();
     let made = tokio::task::spawn_blocking(move || {
         let files = backup::read_node_files(&config).map_err(Status::failed_precondition)?;
-        let backup = Backup::new(&config, files, exported, members, secrets, &status);
+        let backup = Backup::new(&config, files, exported, members, secrets, address_lists, &status);
         backup
             .map_err(|error| Status::internal(error.to_string()))?
             .encrypt(&passphrase)

@@ -1,5 +1,6 @@
 //! The definitions of all commands and options. Their doc comments become the help text.
 
+mod address_list;
 mod backend;
 mod certificate;
 mod client;
@@ -21,6 +22,7 @@ use komainu_proto::domain::{Role, UserRole};
 use komainu_view::completion::{self, CompletionKind};
 use komainu_view::render::selection::ServiceSelection;
 
+pub use self::address_list::{AddressListCommand, AddressListTarget};
 pub use self::backend::*;
 pub use self::certificate::{AccountArgs, CertificateCommand, SigningRequestArgs, SigningRequestCommand};
 pub use self::client::ClientCommand;
@@ -333,6 +335,9 @@ pub enum Command {
     /// Follow, reset or block a client by its address
     #[command(subcommand)]
     Client(ClientCommand),
+    /// Manage named lists of client networks
+    #[command(subcommand)]
+    AddressList(AddressListCommand),
     /// Write one support file from all nodes, without secrets
     Support {
         /// File to create, or - for standard output [default: komainu-support-TIME.txt]

@@ -10,7 +10,9 @@ use clap::CommandFactory;
 use clap_complete::CompleteEnv;
 use clap_complete::env::Shells;
 use komainu_admin::api::backend_machines;
-use komainu_proto::admin::{AlertListRequest, StatusRequest, StatusResponse, UserListRequest};
+use komainu_proto::admin::{
+    AddressListListRequest, AlertListRequest, StatusRequest, StatusResponse, UserListRequest,
+};
 use komainu_view::completion::{self, CompletionKind};
 use komainu_view::render::format_count;
 use komainu_view::render::keywords::health_keyword;
@@ -79,6 +81,11 @@ pub(super) async fn fetch_completion_candidates(
                 .receivers;
             receivers.into_iter().map(|receiver| (receiver.name, receiver.address)).collect()
         }
+        CompletionKind::AddressLists => {
+            let call = admin.address_list_list(AddressListListRequest {});
+            let lists = client.await_response_with_timeout(call).await.ok()?.lists;
+            lists.into_iter().map(|list| (list.name, String::new())).collect()
+        }
         CompletionKind::Users => {
             let users =
                 client.await_response_with_timeout(admin.user_list(UserListRequest {})).await.ok()?.users;
@@ -124,7 +131,7 @@ fn completion_candidates_in_status(names: CompletionKind, status: &StatusRespons
         CompletionKind::Certificates => {
             status.certificates.iter().map(|c| (c.name.clone(), c.hosts.join(" "))).collect()
         }
-        CompletionKind::Receivers | CompletionKind::Users => Vec::new(),
+        CompletionKind::AddressLists | CompletionKind::Receivers | CompletionKind::Users => Vec::new(),
     }
 }
 

@@ -158,6 +158,7 @@ async fn run_remote_command(client: &mut Client, output: &Output, command: Comma
             let request = FlowsRequest { service, backend, limit: Some(limit), client: address };
             status::list_flows(client, output, request).await
         }
+        Command::AddressList(command) => super::address_list::run(client, output, command).await,
         Command::Client(command) => super::clients::run(client, output, command).await,
         Command::Failures(args) => super::failures::list_failures(client, output, args).await,
         Command::Requests(args) => super::requests::list_requests(client, output, args).await,

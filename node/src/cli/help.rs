@@ -16,7 +16,7 @@ const COMMAND_GROUPS: &[(&str, &[&str])] = &[
             "check", "support",
         ],
     ),
-    ("Services and backends", &["group", "service", "backend", "machine", "certificate"]),
+    ("Services and backends", &["group", "service", "backend", "machine", "certificate", "address-list"]),
     ("Configuration", &["apply", "confirm", "rollback", "export", "history", "restore", "conflict"]),
     (
         "Cluster administration",

@@ -37,7 +37,8 @@
 //! `status --check` has the exit statuses of a Nagios plugin.
 
 mod acme_terms;
-pub mod alert;
+pub mod address_list;
+mod alert;
 pub mod args;
 pub mod backend;
 mod backend_trial;

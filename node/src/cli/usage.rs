@@ -163,7 +163,7 @@ mod tests {
             ("backend disable web:be1", &["backend disable web/be1"]),
             ("leave lb1", &["node leave lb1"]),
             ("machine drain 192.0.2.11", &["backend drain 192.0.2.11"]),
-            ("show web", &["service show web", "node show web"]),
+            ("show web", &["service show web", "node show web", "address-list show web"]),
             (
                 "list",
                 &[
@@ -176,6 +176,7 @@ mod tests {
                     "user list",
                     "login list",
                     "alert list",
+                    "address-list list",
                 ],
             ),
             ("run node.toml", &["run -c node.toml"]),

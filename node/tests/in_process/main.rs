@@ -2,6 +2,7 @@
 //! process, so the tests need no root.
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
+mod address_lists;
 mod api;
 mod certificates;
 mod commands;

@@ -18,6 +18,7 @@ pub enum CompletionKind {
     Groups,
     Nodes,
     Certificates,
+    AddressLists,
     Receivers,
     Users,
 }

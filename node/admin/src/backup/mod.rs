@@ -19,6 +19,7 @@ use komainu_http::acme::dns_provider::settings::ProviderSettings;
 use komainu_proto::admin::{ExportResponse, Member, StatusResponse};
 use komainu_proto::convert::ConvertError;
 use komainu_proto::domain::{Document, NodeId, Role};
+use komainu_state::AddressLists;
 use komainu_state::time::unix_time_ms;
 use maintenance::SavedMaintenance;
 use secrets::{
@@ -86,6 +87,9 @@ pub struct Backup {
     /// The ACME certificate orders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub orders: Vec<SavedOrder>,
+    /// The address lists.
+    #[serde(default, skip_serializing_if = "AddressLists::is_empty")]
+    pub address_lists: AddressLists,
     /// The blocked clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_blocks: Vec<komainu_state::ClientBlock>,
@@ -139,6 +143,7 @@ impl Backup {
         exported: ExportResponse,
         members: Vec<Member>,
         secrets: Secrets,
+        address_lists: AddressLists,
         status: &StatusResponse,
     ) -> Result<Backup, ConvertError> {
         let document = Document::try_from(&exported.document.unwrap_or_default())?;
@@ -184,6 +189,7 @@ impl Backup {
             orders,
             revocations,
             client_blocks,
+            address_lists,
             maintenance: Some(SavedMaintenance::by_service(status)),
         })
     }

@@ -19,7 +19,7 @@ pub struct MaintenanceArgs {
     /// A note for other administrators, of at most 200 characters
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
-    /// Up to 32 client addresses or networks that still get through
+    /// Up to 32 client addresses, networks or address lists (@NAME) that still get through
     #[arg(long, value_delimiter = ',', value_name = "NETWORK")]
     pub allow: Vec<String>,
 }

@@ -1,6 +1,7 @@
 //! `komainu backup`: creates and restores an encrypted file from which a whole cluster can be
 //! rebuilt.
 
+mod address_lists;
 mod maintenance;
 mod new_machine;
 
@@ -118,11 +119,13 @@ async fn create_backup(
     }
     let secrets = fetch_secrets(&client, output, &config).await?;
     let status = client.await_response_with_timeout(admin.status(StatusRequest { local_only: true })).await?;
-    let backup = Backup::new(&config, saved, exported, members, secrets, &status).map_err(|error| {
-        CliError::new(format!(
-            "failed to decode the node's response: {error}; upgrade komainu on this machine"
-        ))
-    })?;
+    let lists = address_lists::fetch_all(&client).await?;
+    let backup =
+        Backup::new(&config, saved, exported, members, secrets, lists, &status).map_err(|error| {
+            CliError::new(format!(
+                "failed to decode the node's response: {error}; upgrade komainu on this machine"
+            ))
+        })?;
     let passphrase = read_passphrase(passphrase_file, true)?;
     let sealed = backup.encrypt(&passphrase).map_err(CliError::new)?;
     replace_file(file, &sealed, 0o600).map_err(|error| {
@@ -364,6 +367,7 @@ async fn restore_cluster_state(
         QuorumWaiter { deadline: tokio::time::Instant::now() + timeout, has_printed_wait_message: false };
     restore_revocations(client, output, backup, &mut quorum_wait).await?;
     restore_client_blocks(client, output, backup, &mut quorum_wait).await?;
+    address_lists::restore(client, output, backup, &mut quorum_wait).await?;
     restore_certificates(client, output, backup, &mut quorum_wait).await?;
     restore_signing_requests(client, output, backup, &mut quorum_wait).await?;
     restore_dns_provider(client, output, backup, &mut quorum_wait).await?;
@@ -790,6 +794,10 @@ fn describe_backup_content(backup: &Backup) -> String {
     }
     for receiver in &backup.receivers {
         text += &format!("alert receiver {}\n", receiver.name);
+    }
+    for list in backup.address_lists.iter() {
+        text +=
+            &format!("address list {}, {}\n", list.name, format_count(list.networks.len() as u64, "network"));
     }
     for line in maintenance::describe(backup) {
         text += &format!("{line}\n");
