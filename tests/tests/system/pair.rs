@@ -1,6 +1,7 @@
 //! Two balancers without a witness: when a node enters standalone mode, when it waits, and how the
 //! two rejoin.
 
+mod address_lists;
 mod conflicts;
 mod double_faults;
 pub mod fixture;
