@@ -9,6 +9,7 @@
 #ifndef KOMAINU_CLIENTS_H
 #define KOMAINU_CLIENTS_H
 
+#include "network_tree.h"
 #include "select.h"
 
 /* Number of access list boundaries in one line of the map `slots`. */
@@ -50,7 +51,10 @@ INLINE int list_permits(const struct vip_entry *r, u32 first, u32 count, u64 hig
 /* Returns whether the service's access list permits the packet's client. */
 __attribute__((noinline)) int is_client_allowed(const struct packet *p, const struct vip_entry *r)
 {
-    return p && r && list_permits(r, 0, r->client_boundary_count, join_words(p->src[0], p->src[1]), join_words(p->src[2], p->src[3]));
+    if (!p || !r)
+        return 0;
+    u64 high = join_words(p->src[0], p->src[1]), low = join_words(p->src[2], p->src[3]);
+    return r->has_list_references ? lists_permit(r, high, low) : list_permits(r, 0, r->client_boundary_count, high, low);
 }
 
 /* Takes the address in registers, so that the caller need not copy an IPv4 packet to the stack. */

@@ -55,6 +55,23 @@ struct {
     INNER(values, struct slots_block);
 } slots SEC(".maps");
 
+struct trees_block {
+    UINT(type, BPF_MAP_TYPE_ARRAY);
+    UINT(max_entries, TREE_NODES_PER_BLOCK);
+    UINT(map_flags, BPF_F_MMAPABLE);
+    UINT(key_size, sizeof(u32));
+    UINT(value_size, sizeof(struct network_tree_node));
+};
+
+/* The address lists, which services share. A list is immutable while an active forwarding plan
+ * refers to it. */
+struct {
+    UINT(type, BPF_MAP_TYPE_ARRAY_OF_MAPS);
+    UINT(max_entries, 1);
+    UINT(key_size, sizeof(u32));
+    INNER(values, struct trees_block);
+} trees SEC(".maps");
+
 struct {
     UINT(type, BPF_MAP_TYPE_ARRAY);
     UINT(max_entries, ALL_FILTER_LINES);
@@ -303,6 +320,11 @@ INLINE struct vip_cell *vip_cell_at(u32 first, u32 at)
 INLINE struct slot_line *slots_at(u32 first, u32 at)
 {
     return CELL(slots, MAGLEV_LINES_PER_BLOCK_LOG2, first, at);
+}
+
+INLINE struct network_tree_node *tree_node_at(u32 first, u32 at)
+{
+    return CELL(trees, TREE_NODES_PER_BLOCK_LOG2, first, at);
 }
 
 /* Returns a backend's flow count estimate, or null if it has none. */

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use crate::hash_map::FastMap;
+use crate::network_tree::NetworkTree;
 
 /// Allows or denies connections from one client network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +16,32 @@ pub struct ClientRule {
     pub prefix_len: u8,
     /// Whether clients in this network may connect.
     pub allow: bool,
+}
+
+/// Allows or denies connections from a set of networks that other services may share.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientList {
+    /// The networks.
+    pub networks: Arc<NetworkTree>,
+    /// Whether clients in these networks may connect.
+    pub allow: bool,
+}
+
+impl ClientList {
+    /// Returns the weight of this list's verdict on `client`. An odd rank denies. A longer prefix has a higher
+    /// rank, and a denial outranks a permission for the same network. A list that allows other clients denies
+    /// this one with the lowest rank.
+    fn rank(&self, client: IpAddr) -> u32 {
+        match self.networks.longest_match(client) {
+            Some(prefix_len) => 2 * (u32::from(prefix_len) + 1) + u32::from(!self.allow),
+            None => u32::from(self.allow),
+        }
+    }
+}
+
+/// Returns whether `lists` let `client` connect.
+pub(crate) fn lists_allow(lists: &[ClientList], client: IpAddr) -> bool {
+    lists.iter().map(|list| list.rank(client)).max().is_none_or(|rank| rank.is_multiple_of(2))
 }
 
 /// Longest-prefix matcher for a service's client rules.
@@ -45,15 +72,6 @@ impl ClientFilter {
                 boundaries: Default::default(),
             };
             ClientFilter { boundaries: [false, true].map(|v6| filter.find_boundaries(rules, v6)), ..filter }
-        })
-    }
-
-    /// Builds a filter from rules that allow clients. Without rules, it allows nobody.
-    pub(crate) fn only(rules: &[ClientRule]) -> ClientFilter {
-        ClientFilter::new(rules).unwrap_or_else(|| ClientFilter {
-            rules_by_prefix_len: Vec::new(),
-            allows_unmatched: false,
-            boundaries: Default::default(),
         })
     }
 
@@ -131,6 +149,25 @@ mod tests {
             [("10.2.0.1", true), ("10.1.0.1", false), ("10.1.2.3", true), ("192.0.2.1", false)]
         {
             assert_eq!(clients.allows(client.parse().unwrap()), admitted, "{client}");
+        }
+    }
+
+    #[test]
+    fn longest_prefix_of_all_lists_decides_and_deny_wins_a_tie() {
+        let list = |allow: bool, networks: &[(&str, u8)]| {
+            let networks = networks.iter().map(|(address, len)| (address.parse().unwrap(), *len));
+            ClientList { networks: Arc::new(NetworkTree::new(networks)), allow }
+        };
+        let allowed = list(true, &[("10.0.0.0", 8), ("10.1.2.3", 32), ("10.3.0.0", 16)]);
+        let denied = list(false, &[("10.1.0.0", 16), ("10.3.0.0", 16), ("::", 0)]);
+        let clients = ["10.2.0.1", "10.1.0.1", "10.1.2.3", "10.3.0.1", "192.0.2.1"];
+        for (lists, expected) in [
+            (vec![allowed, denied.clone()], [true, false, true, false, false]),
+            (vec![denied], [true, false, false, false, true]),
+            (vec![list(true, &[])], [false; 5]),
+            (vec![list(false, &[])], [true; 5]),
+        ] {
+            assert_eq!(clients.map(|client| lists_allow(&lists, client.parse().unwrap())), expected);
         }
     }
 

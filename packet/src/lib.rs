@@ -22,6 +22,7 @@ mod lock;
 pub mod maglev;
 pub mod neighbour;
 pub mod netlink;
+pub mod network_tree;
 pub mod plan;
 pub mod port;
 mod port_ranges;

@@ -9,8 +9,13 @@ use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use crate::clients::ClientRule;
+pub use crate::clients::{ClientList, ClientRule};
+pub use crate::network_tree::NetworkTree;
 pub use crate::wire::tunnel::Encapsulation;
+
+/// Maximum length of [`ServicePlan::client_lists`]. A service can allow and deny 256 address lists and its own
+/// networks.
+pub const MAX_CLIENT_LISTS: usize = 514;
 
 /// Maximum number of VIP groups. Each group's lease has a fixed place in an array, which is read
 /// for every packet.
@@ -227,12 +232,18 @@ pub struct ServicePlan {
     /// Client access rules. The longest matching prefix decides. A client that matches no rule may
     /// connect only if there are no allow rules.
     pub client_rules: Vec<ClientRule>,
+    /// Client access rules in shared sets. If there are any, they replace `client_rules`. The longest matching
+    /// prefix of all lists decides, and a denial wins a tie. A client that matches no network may connect only
+    /// if all lists deny.
+    pub client_lists: Vec<ClientList>,
     /// Maximum number of new connections per client per second, or 0 for no limit.
     pub client_rate_limit: u32,
+    /// The clients to which `client_rate_limit` does not apply.
+    pub unlimited_clients: Vec<Arc<NetworkTree>>,
     /// The ID of the service whose rate limit this one shares. The VIPs of a configured service share one.
     pub shared_rate_limit: Option<u32>,
     /// During a maintenance: the only clients whose new flows are not refused.
-    pub maintenance_clients: Option<Vec<ClientRule>>,
+    pub maintenance_clients: Option<Vec<Arc<NetworkTree>>>,
     /// Rules that deny every packet of some clients, so they need no tracking.
     pub blocked_clients: std::sync::Arc<[ClientRule]>,
     /// Whether active UDP flows stay on a live backend that gets no new flows.

@@ -7,14 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clients::ClientFilter;
+use crate::clients::{ClientFilter, ClientList, lists_allow};
 use crate::hash;
 use crate::hash_map::FastMap;
 use crate::maglev::{Maglev, WeightedBackend};
 use crate::netlink::is_ipv6_link_local;
+use crate::network_tree::{NetworkTree, any_contains};
 use crate::plan::{
-    BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, MAX_BACKENDS, MAX_GROUPS, MAX_SERVICES, Mode,
-    Persistence, Protocol, Scheduler, ServicePlan,
+    BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, MAX_BACKENDS, MAX_CLIENT_LISTS, MAX_GROUPS,
+    MAX_SERVICES, Mode, Persistence, Protocol, Scheduler, ServicePlan,
 };
 use crate::port::Port;
 use crate::port_ranges::{PortRange, PortRanges};
@@ -120,14 +121,18 @@ pub struct Service {
     pub passive_checks: bool,
     /// Whether packets in every Maglev slot must be looked up in the flow table.
     pub always_look_up_flows: bool,
-    /// Client access rules, or `None` if all clients may connect.
+    /// Client access rules, or `None` if all clients may connect or `client_lists` decide.
     pub client_filter: Option<ClientFilter>,
+    /// Client access rules in shared sets.
+    pub(crate) client_lists: Vec<ClientList>,
     /// Maximum number of new connections per client per second, or 0 for no limit.
     pub client_rate_limit: u32,
+    /// The clients to which the rate limit does not apply.
+    unlimited_clients: Vec<Arc<NetworkTree>>,
     /// The ID under which the rate limit counts connections.
     pub(crate) rate_limit_id: u32,
     /// During a maintenance: the only clients whose new flows are not refused.
-    pub(crate) maintenance_clients: Option<ClientFilter>,
+    pub(crate) maintenance_clients: Option<Vec<Arc<NetworkTree>>>,
     /// Allows all clients but the blocked ones.
     pub(crate) block_filter: Option<ClientFilter>,
     /// Whether active UDP flows stay on a live backend that gets no new flows.
@@ -246,7 +251,12 @@ impl Service {
 
     /// Returns whether a maintenance turns the new flows of `client` away.
     pub(crate) fn is_closed_to(&self, client: IpAddr) -> bool {
-        self.maintenance_clients.as_ref().is_some_and(|clients| !clients.allows(client))
+        self.maintenance_clients.as_ref().is_some_and(|clients| !any_contains(clients, client))
+    }
+
+    /// Returns whether the new flows of `client` count towards a rate limit.
+    pub(crate) fn limits_rate_of(&self, client: IpAddr) -> bool {
+        self.client_rate_limit > 0 && !any_contains(&self.unlimited_clients, client)
     }
 
     /// Returns whether each datagram is scheduled separately, without flow tracking.
@@ -261,7 +271,10 @@ impl Service {
 
     /// Returns whether `client` may connect.
     pub fn allows_client(&self, client: IpAddr) -> bool {
-        self.client_filter.as_ref().is_none_or(|clients| clients.allows(client))
+        match &self.client_filter {
+            Some(filter) => filter.allows(client),
+            None => lists_allow(&self.client_lists, client),
+        }
     }
 
     /// Returns whether all packets of `client` are dropped.
@@ -580,6 +593,14 @@ impl ForwardingTables {
             let reason = format!("expected at most {MAX_BACKENDS}");
             return Err(plan_error(&format!("{name} number of backends"), plan.backends.len(), reason));
         }
+        if plan.client_lists.len() > MAX_CLIENT_LISTS {
+            let reason = format!("expected at most {MAX_CLIENT_LISTS}");
+            return Err(plan_error(
+                &format!("{name} number of address lists"),
+                plan.client_lists.len(),
+                reason,
+            ));
+        }
         let vip = plan.vip;
         let same_family = |a: &&IpAddr| a.is_ipv4() == vip.is_ipv4();
         let snat: Vec<IpAddr> = match plan.mode {
@@ -667,6 +688,7 @@ impl ForwardingTables {
                 || plan.persistence.is_some()
                 || plan.mode == Mode::Nat
                 || !plan.client_rules.is_empty()
+                || !plan.client_lists.is_empty()
                 || plan.maintenance_clients.is_some()
                 || plan.client_rate_limit > 0,
             tracks_udp_only_for_nat: plan.protocol == Protocol::Udp
@@ -675,9 +697,11 @@ impl ForwardingTables {
             persistence: plan.persistence,
             client_rate_limit: plan.client_rate_limit,
             rate_limit_id: plan.shared_rate_limit.unwrap_or(plan.id),
-            maintenance_clients: plan.maintenance_clients.as_deref().map(ClientFilter::only),
+            unlimited_clients: plan.unlimited_clients,
+            maintenance_clients: plan.maintenance_clients,
             has_udp_sessions: plan.has_udp_sessions,
-            client_filter: ClientFilter::new(&plan.client_rules),
+            client_filter: ClientFilter::new(&plan.client_rules).filter(|_| plan.client_lists.is_empty()),
+            client_lists: plan.client_lists,
             block_filter: ClientFilter::new(&plan.blocked_clients),
             // The scheduler `source_ip` ties each client to one backend.
             passive_checks: plan.passive_checks && plan.scheduler != Scheduler::SourceIp,

@@ -223,6 +223,11 @@ impl TestDataPath {
 
     /// Installs a forwarding plan with these backends.
     pub fn install_plan(&mut self, backends: &[BackendPlan]) {
+        self.install_edited_plan(backends, |_| {});
+    }
+
+    /// Like [`TestDataPath::install_plan`], but `edit` changes the plan first.
+    pub fn install_edited_plan(&mut self, backends: &[BackendPlan], edit: impl FnOnce(&mut ForwardingPlan)) {
         self.plan_revision += 1;
         let mut plan = build_plan(
             self.plan_revision,
@@ -231,13 +236,20 @@ impl TestDataPath {
             backends,
         );
         (self.customise_service)(&mut plan.services[0]);
+        edit(&mut plan);
         let tables = compile_forwarding_tables(plan, Some(self.engine.forwarding_tables())).unwrap();
         self.engine.swap_forwarding_tables(Arc::new(tables), BootTime::now());
         if let Some((_, plan_writer, _)) = &mut self.ebpf_program {
             let installed =
                 plan_writer.install(&PlanSnapshot::from_engine(&self.engine), &TestNextHops).unwrap();
             assert_eq!(installed.services_over_capacity, 0);
+            plan_writer.network_trees().free_unused(self.engine.forwarding_tables());
         }
+    }
+
+    /// Returns the number of address lists in the BPF maps.
+    pub fn address_list_count(&self) -> usize {
+        self.ebpf_program.as_ref().map_or(0, |(_, plan_writer, _)| plan_writer.network_trees().tree_count())
     }
 
     /// Returns the number of frames that the eBPF program has passed to the user-space engine.
@@ -550,11 +562,13 @@ fn build_plan(
         udp_idle_timeout: Duration::from_secs(30),
         backends: backends.to_vec(),
         client_rules: Vec::new(),
+        client_lists: Vec::new(),
         shared_rate_limit: None,
         maintenance_clients: None,
         blocked_clients: Default::default(),
         has_udp_sessions: false,
         client_rate_limit: 0,
+        unlimited_clients: Vec::new(),
         passive_checks: true,
         always_look_up_flows: false,
         maglev_keyed_by_address: (false, false),

@@ -179,7 +179,7 @@ impl BackendSelector {
                 return Err(SelectionError::Reject(Reason::Maintenance));
             }
             let rate = service.client_rate_limit;
-            if rate > 0
+            if service.limits_rate_of(client)
                 && !self.client_connection_rate_limiter.try_admit(service.rate_limit_id, client, rate, now)
             {
                 return Err(Reason::ClientRate.into());

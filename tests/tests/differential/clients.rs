@@ -3,11 +3,14 @@
 
 use std::net::Ipv4Addr;
 use std::num::NonZeroU8;
+use std::sync::Arc;
 use std::time::Duration;
 
-use komainu_packet::clients::ClientRule;
+use komainu_packet::clients::{ClientList, ClientRule};
 use komainu_packet::lane::kernel::program::Hook;
-use komainu_packet::plan::{BackendPlan, DeadBackendPolicy, Mode, Persistence, Scheduler, ServicePlan};
+use komainu_packet::plan::{
+    BackendPlan, DeadBackendPolicy, Mode, NetworkTree, Persistence, Scheduler, ServicePlan,
+};
 use komainu_tests::offline_data_path::{FLOWS_PER_CLIENT, TcpSegmentFlags, TestDataPath, healthy_backend};
 
 const EBPF_HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
@@ -136,5 +139,43 @@ fn only_denied_clients_are_punted() {
         assert!(!connect(&mut path, 2, 1).1, "{hook:?}");
         assert!(path.send_client_segment(2, TcpSegmentFlags::Syn).is_none(), "{hook:?}");
         assert!(path.send_next_segment(1).is_some(), "{hook:?}");
+    }
+}
+
+/// Returns a list of every `step`-th address from 9.0.0.0 on.
+fn list_of_hosts(step: u32, count: u32, allow: bool) -> ClientList {
+    let hosts = (0..count).map(|n| (Ipv4Addr::from_bits((9 << 24) + n * step).into(), 32));
+    ClientList { networks: Arc::new(NetworkTree::new(hosts)), allow }
+}
+
+#[test]
+fn services_share_one_copy_of_a_large_list_and_permitted_clients_are_not_punted() {
+    const HOSTS: u32 = 500_000;
+    let (shared, update) = (list_of_hosts(2, HOSTS, true), list_of_hosts(5, HOSTS, true));
+    let exceptions = list_of_hosts(3, 1000, false);
+    for hook in EBPF_HOOKS {
+        let mut path = data_path(Some(hook), |_| {});
+        for (port, (list, step)) in (0..).zip([(&shared, 2), (&update, 5), (&shared, 2)]) {
+            path.install_edited_plan(&three_backends(), |plan| {
+                let first = ServicePlan {
+                    client_lists: vec![list.clone(), exceptions.clone()],
+                    ..plan.services.remove(0)
+                };
+                let copy =
+                    |n: u16| ServicePlan { id: 1 + u32::from(n), port: first.port + n, ..first.clone() };
+                plan.services = (0..60).map(copy).collect();
+            });
+            assert_eq!(path.address_list_count(), 2, "{hook:?}");
+            for host in (1..80_000).step_by(97) {
+                let before = path.punted_frames();
+                let flow = (host - 1) * FLOWS_PER_CLIENT + port;
+                let is_forwarded = path.send_client_segment(flow, TcpSegmentFlags::Syn).is_some();
+                let is_allowed = host % step == 0 && (host % 3 != 0 || host >= 3000);
+                assert_eq!(is_forwarded, is_allowed, "{hook:?}: host {host}");
+                assert!(!is_allowed || path.punted_frames() == before, "{hook:?}: host {host} was punted");
+            }
+        }
+        path.install_plan(&three_backends());
+        assert_eq!(path.address_list_count(), 0, "{hook:?}");
     }
 }

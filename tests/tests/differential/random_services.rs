@@ -1,9 +1,10 @@
 //! Random services and backends, and random changes to them.
 
 use std::num::NonZeroU8;
+use std::sync::Arc;
 
-use komainu_packet::clients::ClientRule;
-use komainu_packet::plan::{DeadBackendPolicy, ForwardingPlan, Mode};
+use komainu_packet::clients::{ClientList, ClientRule};
+use komainu_packet::plan::{DeadBackendPolicy, ForwardingPlan, Mode, NetworkTree};
 use komainu_tests::kit::Rng;
 
 use crate::build::{self, AddressRole, BackendSpec, ServiceSpec};
@@ -53,6 +54,10 @@ pub fn build_plan_with_client_settings(revision: u64, specs: &[ServiceSpec]) -> 
                 _ => vec![rule(0, bits, true), rule(0, 0, false)],
             };
         }
+        if choice % 3 == 0 {
+            service.client_lists =
+                std::mem::take(&mut service.client_rules).iter().map(list_of_rule).collect();
+        }
         if choice % 16 == 7 {
             service.blocked_clients = [rule(2, choice % 3, false)].into();
         }
@@ -66,6 +71,10 @@ pub fn build_plan_with_client_settings(revision: u64, specs: &[ServiceSpec]) -> 
         }
     }
     plan
+}
+
+fn list_of_rule(rule: &ClientRule) -> ClientList {
+    ClientList { networks: Arc::new(NetworkTree::new([(rule.network, rule.prefix_len)])), allow: rule.allow }
 }
 
 fn random_backend(rng: &mut Rng) -> BackendSpec {

@@ -268,6 +268,7 @@ impl Simulation {
         }
         let installed = self.plan_writer.install(&snapshot, &SimulatedNextHops).unwrap();
         assert_eq!(installed.services_over_capacity, 0, "the maps should have capacity for the whole plan");
+        self.plan_writer.network_trees().free_unused(self.slow_path_engine.forwarding_tables());
     }
 
     /// Sends one random frame through the eBPF program and the reference engine, and compares the

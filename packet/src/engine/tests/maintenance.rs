@@ -1,5 +1,7 @@
 //! Tests of changes that turn new clients away while connections are open.
 
+use std::sync::Arc;
+
 use super::*;
 use crate::plan::*;
 
@@ -11,6 +13,10 @@ fn segment(port: u16, flags: u8) -> Vec<u8> {
 
 fn rule_for_client(allow: bool) -> Vec<ClientRule> {
     vec![ClientRule { network: client_address(false).ip(), prefix_len: 32, allow }]
+}
+
+fn tree_of_client() -> Arc<NetworkTree> {
+    Arc::new(NetworkTree::new([(client_address(false).ip(), 32)]))
 }
 
 /// Opens a connection from port 1, and then changes the service.
@@ -32,7 +38,7 @@ fn maintenance_refuses_only_new_connections_of_unlisted_clients() {
         node.send_frame_without_assertions(&segment(2, SYN));
         assert_eq!(node.counter_value("maintenance"), 1);
         let mut node =
-            node_after_change(mode, |service| service.maintenance_clients = Some(rule_for_client(true)));
+            node_after_change(mode, |service| service.maintenance_clients = Some(vec![tree_of_client()]));
         node.send_frame(&segment(2, SYN)).expect_sent();
     }
 }
@@ -48,6 +54,33 @@ fn denied_client_keeps_its_open_connection_but_cannot_open_another() {
         let denied = node.counter_value("client_denied");
         node.send_frame(&segment(3, ACK));
         assert_eq!(node.counter_value("client_denied"), denied + 1, "no earlier connection can be left");
+    }
+}
+
+#[test]
+fn address_list_applies_only_to_new_connections() {
+    let empty = Arc::new(NetworkTree::new([]));
+    for mode in MODES {
+        for (networks, allow, is_admitted) in
+            [(tree_of_client(), true, true), (tree_of_client(), false, false), (empty.clone(), true, false)]
+        {
+            let list = ClientList { networks, allow };
+            let mut node = node_after_change(mode, |service| service.client_lists = vec![list.clone()]);
+            node.send_frame(&segment(1, ACK)).expect_sent();
+            assert_eq!(node.send_and_get_backend(&segment(2, SYN)).is_some(), is_admitted, "{mode:?}");
+        }
+    }
+}
+
+#[test]
+fn rate_limit_spares_only_the_listed_clients() {
+    for (networks, expected) in [(tree_of_client(), 10), (Arc::new(NetworkTree::new([])), 3)] {
+        let mut node = node_after_change(Mode::Nat, |service| {
+            service.client_rate_limit = 3;
+            service.unlimited_clients = vec![networks.clone()];
+        });
+        let admitted = (2..12).filter(|&port| node.send_and_get_backend(&segment(port, SYN)).is_some());
+        assert_eq!(admitted.count(), expected);
     }
 }
 

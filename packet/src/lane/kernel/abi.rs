@@ -189,6 +189,14 @@ pub const SMALL_EVENT_RING_LEN: usize = 1 << 11;
 pub const LARGE_EVENT_RING_LEN: usize = 1 << 15;
 /// Base-2 logarithm of the limit on [`VipEntry::client_boundary_count`].
 pub const CLIENT_BOUNDARIES_LOG2: u32 = 13;
+/// The most [`ClientListReference`]s of a service.
+pub const MAX_LIST_REFERENCES: usize = 514;
+/// The layout of a [`NetworkTreeNode`], which `network_tree.rs` explains.
+pub const TREE_RANGES_PER_NODE: usize = 8;
+pub const TREE_IS_NODE: u32 = 0x80000000;
+pub const TREE_SEARCHES_NEXT_WORD: u32 = 0x40000000;
+/// The most nodes that a search reads. Eight levels for each word of an address hold 8 million networks.
+pub const MAX_TREE_DEPTH: u32 = 32;
 /// Number of HyperLogLog registers in each window of [`Seen`].
 pub const HYPERLOGLOG_REGISTERS: usize = 256;
 /// The number of untracked SYNs whose completion one CPU awaits in the modes `dsr` and `tunnel`.
@@ -233,6 +241,10 @@ pub const VIP_CELLS_PER_BLOCK: u32 = 1 << VIP_CELLS_PER_BLOCK_LOG2;
 pub const MAGLEV_LINES_PER_BLOCK_LOG2: u32 = 12;
 /// The number of cache lines of Maglev slots in one memory block of the BPF map `slots`.
 pub const MAGLEV_LINES_PER_BLOCK: u32 = 1 << MAGLEV_LINES_PER_BLOCK_LOG2;
+pub const TREE_NODES_PER_BLOCK_LOG2: u32 = 15;
+/// The number of nodes in one memory block of the BPF map `trees`. The blocks are large, because older kernels wait
+/// for an RCU grace period whenever they add one.
+pub const TREE_NODES_PER_BLOCK: u32 = 1 << TREE_NODES_PER_BLOCK_LOG2;
 
 plain! {
     /// A network interface of the data path.
@@ -363,7 +375,9 @@ plain! {
         /// service does not use the flow cache.
         service_tag: u32,
         /// Base-2 logarithm of the maximum lifetime of a flow cache entry in nanoseconds.
-        tick: u16,
+        tick: u8,
+        /// 1 if the access list consists of [`ClientListReference`]s instead of boundaries.
+        has_list_references: u8,
         /// The length of the list of blocked clients. It follows the access list, and has its format.
         block_boundary_count: u16,
         /// The position of the service's access list in the BPF map `slots`, in cache lines. The
@@ -388,6 +402,21 @@ plain! {
     SlotLine as slot_line: 64 {
         /// Each Maglev slot is encoded as described by the `SLOT_*` constants.
         slots: [u32; MAGLEV_SLOTS_PER_LINE],
+    }
+    /// One of the address lists that decide whether a client may connect. It has the size of a boundary.
+    ClientListReference as client_list_reference: 16 {
+        /// The position of the list's tree in the BPF map `trees`.
+        first_node: u32,
+        /// The index of the tree's root.
+        root: u32,
+        /// 1 if the list denies its clients, and 0 if it allows them.
+        denies: u32,
+        is_ipv4: u32,
+    }
+    /// A node of an address list's tree.
+    NetworkTreeNode as network_tree_node: 64 {
+        ends: [u32; TREE_RANGES_PER_NODE],
+        values: [u32; TREE_RANGES_PER_NODE],
     }
     /// A backend that `least_conn` may select. A weight of 0 ends the list.
     WeightedBackend as weighted_backend: 8 {

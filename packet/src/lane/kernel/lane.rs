@@ -122,6 +122,7 @@ impl EbpfDataPath {
             Ok(EbpfFastPathComponents {
                 leases: Arc::new(leases),
                 lease_map: maps.leases_fd().try_clone().map_err(|error| error.to_string()),
+                network_trees: Some(kernel.network_trees()),
                 fast_path: Some(Box::new(kernel)),
                 ebpf_flow_table_writer: Some(Box::new(cache)),
             })

@@ -24,7 +24,10 @@ use super::flow_table::returning_clients::ReturningClientMap;
 use super::flow_table::table::FlowTable;
 use super::plan::arena::Arena;
 use super::program::clock;
-use super::program::sizes::{MAX_MAGLEV_TABLE_MEMORY_BLOCKS, MAX_VIP_TABLE_MEMORY_BLOCKS, MapCapacities};
+use super::program::sizes::{
+    MAX_MAGLEV_TABLE_MEMORY_BLOCKS, MAX_NETWORK_TREE_MEMORY_BLOCKS, MAX_VIP_TABLE_MEMORY_BLOCKS,
+    MapCapacities,
+};
 use super::service_counters::ServiceCounterMap;
 use super::sys::{self, MappedArray};
 use crate::drops::Reason;
@@ -78,6 +81,7 @@ pub struct BpfMaps {
     cpu_count: u32,
     vip_tables: Arc<OwnedFd>,
     maglev_slots: Arc<OwnedFd>,
+    network_trees: Arc<OwnedFd>,
     flows: FlowTable,
     returning_clients: ReturningClientMap,
     closed_ports: OwnedFd,
@@ -175,6 +179,7 @@ impl BpfMaps {
             cpu_count: cpus,
             vip_tables: Arc::new(take("places")?),
             maglev_slots: Arc::new(take("slots")?),
+            network_trees: Arc::new(take("trees")?),
             flows: flows.map_err(EbpfError::map_access("create the flow table"))?,
             returning_clients: ReturningClientMap::new(take("returning")?, sizes.max_flows),
             closed_ports: take("closed_ports")?,
@@ -394,6 +399,12 @@ impl BpfMaps {
             abi::MAGLEV_LINES_PER_BLOCK,
         );
         (places, slots)
+    }
+
+    /// Returns the allocator of BPF map memory for address lists. Only one may be in use at a time.
+    pub(super) fn network_tree_allocator(&self) -> Arena<abi::NetworkTreeNode> {
+        let trees = Arc::clone(&self.network_trees);
+        Arena::new(trees, "trees", MAX_NETWORK_TREE_MEMORY_BLOCKS, abi::TREE_NODES_PER_BLOCK)
     }
 
     /// Switches the eBPF program to a new forwarding configuration. The switch writes a single

@@ -14,6 +14,7 @@ use super::flow_table::background::{join_background_thread, spawn_background_thr
 use super::flow_table::flow_events::FlowEventConsumer;
 use super::flow_table::growth_stage::FlowTableGrowthStatus;
 use super::maps::BpfMaps;
+use super::plan::NetworkTreeWriter;
 use super::plan::writer::{BackendDestination, PlanSnapshot, PlanWriter};
 use super::program::attach::{AttachedProgram, XDP_GENERIC_MODE};
 use super::program::attachment_watcher::AttachmentWatcher;
@@ -139,6 +140,11 @@ impl EbpfFastPathManager {
             cpu_allocation: None,
             maps,
         }
+    }
+
+    /// Returns the writer of the address lists.
+    pub fn network_trees(&self) -> NetworkTreeWriter {
+        self.plan_writer.network_trees().clone()
     }
 
     /// Starts or continues the growth of the flow table, if necessary.

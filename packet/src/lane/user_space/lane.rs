@@ -47,6 +47,7 @@ use crate::lane::host::checks::{TunnelledCheckSender, TunnelledHealthCheckRegist
 use crate::lane::host::device::{HostFrameBuffer, HostTunDevice};
 use crate::lane::host::reject::RejectedLocalClient;
 use crate::lane::host::routes::LocalRoutes;
+use crate::lane::kernel::plan::NetworkTreeWriter;
 use crate::lane::kernel::program::attachment_watcher::{AttachmentWatcher, ProgramRole};
 use crate::lane::unrouted_packets::UnroutedPacketCounter;
 use crate::lease::{Lease, LeaseTable};
@@ -83,6 +84,7 @@ pub struct AfPacketDataPath {
     /// The active forwarding tables. The lock is held during an installation, so that forwarding
     /// plans are installed one at a time.
     forwarding_tables: Mutex<Arc<ForwardingTables>>,
+    network_trees: Option<NetworkTreeWriter>,
     last_counters: Mutex<Counters>,
     unrouted_packet_counter: UnroutedPacketCounter,
     flow_updates: FlowUpdateReceiver,
@@ -158,8 +160,13 @@ impl AfPacketDataPath {
         let net = watch.handle();
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .map_err(|e| system("failed to create an eventfd")(e.into()))?;
-        let EbpfFastPathComponents { leases, lease_map, fast_path: kernel, ebpf_flow_table_writer: cache } =
-            kernel(&net, &attachment_watcher)?;
+        let EbpfFastPathComponents {
+            leases,
+            lease_map,
+            fast_path: kernel,
+            ebpf_flow_table_writer: cache,
+            network_trees,
+        } = kernel(&net, &attachment_watcher)?;
         let shared = Arc::new(EngineThreadSharedState::new(wake, leases));
         let (commands, receiver) = bounded(MAX_QUEUED_COMMANDS);
         let lease_map_fd = lease_map.as_ref().ok().and_then(|fd| fd.try_clone().ok());
@@ -196,6 +203,7 @@ impl AfPacketDataPath {
             netlink_watcher: watch,
             attachment_watcher,
             forwarding_tables: Mutex::default(),
+            network_trees,
             last_counters: Mutex::default(),
             unrouted_packet_counter: UnroutedPacketCounter::new(),
             flow_updates: updates,
@@ -242,6 +250,8 @@ pub(crate) struct EbpfFastPathComponents {
     pub fast_path: Option<Box<dyn EbpfFastPath>>,
     /// The engine's access to the eBPF program's flow table.
     pub ebpf_flow_table_writer: Option<Box<dyn FlowCache>>,
+    /// The writer of the eBPF program's address lists.
+    pub network_trees: Option<NetworkTreeWriter>,
 }
 
 impl EbpfFastPathComponents {
@@ -261,6 +271,7 @@ impl EbpfFastPathComponents {
             lease_map,
             fast_path: None,
             ebpf_flow_table_writer: None,
+            network_trees: None,
         }
     }
 }
@@ -427,6 +438,9 @@ impl PacketDataPath for AfPacketDataPath {
         let compiled = engine::compile_forwarding_tables(plan, Some(&tables))
             .map_err(|e| DataPathError::InvalidPlan { revision, reason: e.to_string() })?;
         let compiled = Arc::new(compiled);
+        if let Some(trees) = &self.network_trees {
+            trees.write_in_advance(&compiled);
+        }
         let (answer, answered) = bounded(1);
         let command = EngineCommand::InstallTables {
             tables: Arc::clone(&compiled),
@@ -442,7 +456,11 @@ impl PacketDataPath for AfPacketDataPath {
         // If the engine thread exits, the channel is closed.
         self.commands.send(command).map_err(|_| gone())?;
         let _ = self.engine_thread_state.wake_fd.write(1);
-        answered.recv().map_err(|_| gone())??;
+        let result = answered.recv().map_err(|_| gone())?;
+        if let Some(trees) = &self.network_trees {
+            trees.free_unused(if result.is_ok() { &compiled } else { &tables });
+        }
+        result?;
         if let Ok(host) = &self.local_routes {
             host.update_vip_group_addresses(&compiled);
         }

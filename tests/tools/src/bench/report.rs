@@ -161,7 +161,8 @@ Benchmarks:
   itself, whereas the endpoints do most of the work in `tcp_connections`. With `tc` and `xdp`, the
   thread that receives flow events runs on the other CPU. `haproxy_tcp` uses both CPUs.
   1024 clients take turns. `…_nat_persistent` adds source IP persistence, and `…_nat_allow` adds an
-  `allow` list of 100 networks. `…_round_robin` and `…_least_conn` replace Maglev, also in IPVS.
+  `allow` list of 100 networks. `…_nat_list` allows an address list of 50,000 networks.
+  `…_round_robin` and `…_least_conn` replace Maglev, also in IPVS.
   `…_website_after_switchover` has the tables of a website that has moved, with the generator as its proxy.
 - `wire_udp_flows`: the same with tracked UDP flows of one request and one reply, which expire after 1 s.
 - `connection_cost`: CPU time per `nat` connection that closes with two FINs, in a steady state in

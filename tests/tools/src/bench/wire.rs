@@ -4,8 +4,9 @@
 //! The XDP program ([`super::generator`]) acts as all clients and servers. To use two CPUs, the veth
 //! pair gets one queue for each.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU8;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,9 @@ use anyhow::{Context, Result, bail, ensure};
 use komainu_lab::{Host, Lab, Process};
 use komainu_packet::lane::user_space::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
-use komainu_packet::plan::{ClientRule, ForwardingPlan, Mode, Persistence, Protocol, Scheduler};
+use komainu_packet::plan::{
+    ClientList, ClientRule, ForwardingPlan, Mode, NetworkTree, Persistence, Protocol, Scheduler,
+};
 use komainu_tests::data_path;
 
 use super::baselines;
@@ -102,6 +105,8 @@ pub enum NatFeature {
     Persistence,
     /// An `allow` list that admits all clients.
     AllowList,
+    /// An `allow` that names an address list of 50,000 networks.
+    AddressList,
 }
 
 /// A forwarding implementation to measure.
@@ -150,7 +155,7 @@ impl Forwarder {
             TrafficLoad::NewConnections => {
                 let mut paths = vec![Forwarder::Nftables, Forwarder::Haproxy];
                 for kind in [DataPathKind::Tc, DataPathKind::Xdp] {
-                    let features = [NatFeature::Persistence, NatFeature::AllowList];
+                    let features = [NatFeature::Persistence, NatFeature::AllowList, NatFeature::AddressList];
                     paths.extend(features.map(|feature| Forwarder::NatWith(kind, feature)));
                     paths.push(Forwarder::MovedWebsite(kind));
                 }
@@ -273,6 +278,7 @@ impl Forwarder {
             Forwarder::Haproxy => super::paths::HAPROXY_TCP_PATH.to_owned(),
             Forwarder::NatWith(kind, NatFeature::Persistence) => format!("{}_nat_persistent", kind.as_str()),
             Forwarder::NatWith(kind, NatFeature::AllowList) => format!("{}_nat_allow", kind.as_str()),
+            Forwarder::NatWith(kind, NatFeature::AddressList) => format!("{}_nat_list", kind.as_str()),
             Forwarder::Komainu(kind, mode) => {
                 let mode = match mode {
                     Mode::Dsr => "dsr",
@@ -616,9 +622,20 @@ pub(super) fn forwarding_plan(
             let rule = |(network, prefix_len)| ClientRule { network, prefix_len, allow: true };
             plan.services[0].client_rules = allowed_networks().map(rule).collect();
         }
+        Some(NatFeature::AddressList) => {
+            let networks = Arc::new(NetworkTree::new(listed_networks()));
+            plan.services[0].client_lists = vec![ClientList { networks, allow: true }];
+        }
         None => {}
     }
     plan
+}
+
+/// Returns the networks of [`NatFeature::AddressList`]. Every other client has an entry of its own, so that
+/// the clients' lookups end in many different nodes.
+fn listed_networks() -> impl Iterator<Item = (IpAddr, u8)> {
+    let hosts = (0..49_999).map(|n| (Ipv4Addr::from_bits(CLIENT_NETWORK.to_bits() + 2 * n).into(), 32));
+    hosts.chain([(CLIENT_NETWORK.into(), 16)])
 }
 
 /// Returns the 100 networks of [`NatFeature::AllowList`], of which one contains the clients.

@@ -35,7 +35,7 @@ use self::unreachable_proxies::UnreachableProxies;
 use crate::forwarding::announced_routes::route_announced_groups;
 use crate::forwarding::flow_sync::FlowSync;
 use crate::forwarding::moved_connections::MovedConnectionFile;
-use crate::forwarding::planner::{self, ForwardingPlanWithOmittedServices};
+use crate::forwarding::planner::{self, ForwardingPlanWithOmittedServices, NetworkTreeCache};
 
 /// How long to wait before retrying the installation of forwarding tables that the data path has
 /// rejected. The cause, such as a lack of memory or a full netlink queue, may be temporary.
@@ -367,6 +367,7 @@ struct TableInstallWorker {
 impl TableInstallWorker {
     fn run(mut self) {
         let mut refused = None;
+        let mut network_trees = NetworkTreeCache::default();
         let mut paused_until = Instant::now();
         while let Some(state) = self.inbox.wait_for_next_state(
             refused.as_ref(),
@@ -387,7 +388,7 @@ impl TableInstallWorker {
             }
             let began = Instant::now();
             let ForwardingPlanWithOmittedServices { forwarding_plan: mut plan, omitted_services: omitted } =
-                planner::build_forwarding_plan(&state);
+                planner::build_next_forwarding_plan(&state, &mut network_trees);
             self.data_path.unreachable_proxies.load().remove_from_maglev_tables(&mut plan, &state);
             let (planned, is_large) = (began.elapsed(), plan.services.len() >= MIN_SERVICES_TO_THROTTLE);
             let result = self.install(plan, index);

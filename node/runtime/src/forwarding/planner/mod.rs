@@ -5,6 +5,8 @@
 //! never seen to the backend that the owner chose. Checks that depend on the machine, such as
 //! [`non_adjacent_dsr_backends`], only produce warnings.
 
+mod network_trees;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU8;
@@ -14,13 +16,15 @@ use std::time::Duration;
 use komainu_diagnosis::exclusion::has_passive_checks;
 use komainu_packet::plan::{
     BackendPlan, ClientRule, DeadBackendPolicy, Encapsulation, ForwardingPlan, GroupPlan, LocalDelivery,
-    Mode, Persistence, PersistencePeer, PortRange, Protocol, Scheduler, ServicePlan,
+    Mode, NetworkTree, Persistence, PersistencePeer, PortRange, Protocol, Scheduler, ServicePlan,
 };
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain;
 use komainu_proto::network::same_prefix;
 use komainu_proto::network_entry::{NetworkEntry, networks_in};
 use komainu_state::{AllowedTraffic, BackendState, GroupState, ServiceState, State};
+
+pub use self::network_trees::NetworkTreeCache;
 
 /// A forwarding plan, and the services that had to be left out of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,11 +40,20 @@ pub struct ForwardingPlanWithOmittedServices {
 
 /// Derives the forwarding plan from a cluster state.
 pub fn build_forwarding_plan(state: &State) -> ForwardingPlanWithOmittedServices {
+    build_next_forwarding_plan(state, &mut NetworkTreeCache::default())
+}
+
+/// Like [`build_forwarding_plan`], but takes unchanged address lists from the previous plan's `trees`.
+pub fn build_next_forwarding_plan(
+    state: &State,
+    trees: &mut NetworkTreeCache,
+) -> ForwardingPlanWithOmittedServices {
+    trees.begin_plan(&state.address_lists);
     let mut omitted = Vec::new();
     let mut services = Vec::with_capacity(state.services.len());
     let listeners: HashSet<domain::ServiceId> = state.listeners.iter().map(|listener| listener.id).collect();
     let sharing = state.persistence_sets();
-    let closed_listeners = listeners_in_maintenance(state);
+    let closed_listeners = listeners_in_maintenance(state, trees);
     let [blocked_ipv4, blocked_ipv6] = [true, false].map(|is_ipv4| blocked_clients(state, is_ipv4));
     let mut first_vip = None;
     let withheld = state.withheld_addresses();
@@ -52,7 +65,7 @@ pub fn build_forwarding_plan(state: &State) -> ForwardingPlanWithOmittedServices
         }
         match forwarding_mode(&service.config) {
             Some(mode) => {
-                let mut plan = service_forwarding_plan(service, mode, listeners.contains(&service.id));
+                let mut plan = service_forwarding_plan(service, mode, listeners.contains(&service.id), trees);
                 if let Some(persistence) = &mut plan.persistence
                     && let Some(all) = sharing.get(service.config.persistence_name())
                 {
@@ -79,6 +92,7 @@ pub fn build_forwarding_plan(state: &State) -> ForwardingPlanWithOmittedServices
             }),
         }
     }
+    trees.end_plan();
     let groups = state.groups.iter().map(|g| group_forwarding_plan(state, g)).collect();
     ForwardingPlanWithOmittedServices {
         forwarding_plan: ForwardingPlan { revision: state.index, groups, services },
@@ -88,13 +102,16 @@ pub fn build_forwarding_plan(state: &State) -> ForwardingPlanWithOmittedServices
 
 /// Returns the listeners of the `tcp` services in maintenance, each with the clients that still get through.
 /// The proxy itself could close a connection only after it has accepted it.
-fn listeners_in_maintenance(state: &State) -> HashMap<SocketAddr, Vec<ClientRule>> {
+fn listeners_in_maintenance(
+    state: &State,
+    trees: &mut NetworkTreeCache,
+) -> HashMap<SocketAddr, Vec<Arc<NetworkTree>>> {
     let mut listeners = HashMap::new();
     for service in state.services.iter().filter(|service| service.config.mode == domain::Mode::Tcp) {
-        let Some(mut clients) = maintenance_clients(service) else { continue };
+        let Some(mut clients) = maintenance_clients(service, trees) else { continue };
         // Only the proxy learns who is behind these addresses.
         if let Some(tcp) = service.config.http.as_ref().filter(|_| !clients.is_empty()) {
-            clients.extend(client_rules(&tcp.proxy_protocol_from, true));
+            clients.extend(trees.trees(&tcp.proxy_protocol_from));
         }
         listeners.extend(State::listen_addresses(&service.config).map(|at| (at, clients.clone())));
     }
@@ -108,8 +125,11 @@ fn blocked_clients(state: &State, is_ipv4: bool) -> Arc<[ClientRule]> {
     client_rules(&of_family, false).into()
 }
 
-fn maintenance_clients(service: &ServiceState) -> Option<Vec<ClientRule>> {
-    Some(client_rules(&service.maintenance.as_ref()?.settings.allow, true))
+fn maintenance_clients(
+    service: &ServiceState,
+    trees: &mut NetworkTreeCache,
+) -> Option<Vec<Arc<NetworkTree>>> {
+    Some(trees.trees(&service.maintenance.as_ref()?.settings.allow))
 }
 
 /// Returns a warning for each `dsr` backend outside this node's subnets. `own` lists those subnets
@@ -185,7 +205,12 @@ fn to_data_path_protocol(protocol: domain::Protocol) -> Protocol {
     }
 }
 
-fn service_forwarding_plan(service: &ServiceState, mode: Mode, is_listener: bool) -> ServicePlan {
+fn service_forwarding_plan(
+    service: &ServiceState,
+    mode: Mode,
+    is_listener: bool,
+    trees: &mut NetworkTreeCache,
+) -> ServicePlan {
     let config = &service.config;
     // When a proxy is lost with its machine, another balancer can reset only the clients that it knows.
     let has_other_proxy = is_listener && service.configured_backends().nth(1).is_some();
@@ -223,11 +248,13 @@ fn service_forwarding_plan(service: &ServiceState, mode: Mode, is_listener: bool
         udp_idle_timeout: Duration::from_millis(config.udp_idle_ms.into()),
         backends: service.backends.iter().map(|b| backend_forwarding_plan(service, b)).collect(),
         client_rules: [client_rules(&config.allow, true), client_rules(&config.deny, false)].concat(),
+        client_lists: trees.client_lists(config),
         shared_rate_limit: None,
-        maintenance_clients: maintenance_clients(service),
+        maintenance_clients: maintenance_clients(service, trees),
         blocked_clients: Arc::default(),
         has_udp_sessions: config.has_udp_sessions(),
         client_rate_limit: config.client_rate.unwrap_or(0),
+        unlimited_clients: config.client_rate.map(|_| trees.trees(&config.no_limit_from)).unwrap_or_default(),
         always_look_up_flows: service.has_overlapping_weight_changes(),
         maglev_keyed_by_address: service.which_tables_hash_by_address(),
     }

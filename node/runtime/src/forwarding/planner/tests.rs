@@ -422,3 +422,53 @@ fn vips_of_one_service_share_their_persistence_and_rate_limit() {
         [PersistencePeer { service: second.id, backend_ids }]
     );
 }
+
+/// Returns the lists `country` and `office` with one network each.
+fn address_lists(country: &str) -> komainu_state::AddressLists {
+    let list = |(name, network): (&str, &str)| komainu_state::AddressList {
+        name: name.to_owned(),
+        networks: [network.parse().unwrap()].into_iter().collect(),
+        ..Default::default()
+    };
+    [("country", country), ("office", "198.51.100.0/24")].into_iter().map(list).collect()
+}
+
+#[test]
+fn address_list_is_shared_by_services_and_plans_until_it_changes() {
+    let mut world = ClusterStateFixture(State::default());
+    world.0.address_lists = address_lists("203.0.113.0/24");
+    let mut document = test_document(CheckType::Http, domain::Mode::Nat, 1);
+    document.services[0].allow = vec!["@country".parse().unwrap()];
+    document.services.push(Service {
+        name: "other".to_owned(),
+        port: 81,
+        deny: vec!["203.0.113.7".parse().unwrap()],
+        ..document.services[0].clone()
+    });
+    world.apply_document(document);
+    let mut cache = NetworkTreeCache::default();
+    let mut allowed_trees = |state: &State| -> Vec<Arc<NetworkTree>> {
+        let services = build_next_forwarding_plan(state, &mut cache).forwarding_plan.services;
+        services.iter().map(|service| service.client_lists[0].networks.clone()).collect()
+    };
+    let first = allowed_trees(&world.0);
+    assert!(Arc::ptr_eq(&first[0], &first[1]));
+    world.set_health(&[(world.backend_ids()[0], Health::Up)]);
+    assert!(Arc::ptr_eq(&first[0], &allowed_trees(&world.0)[0]));
+    world.0.address_lists = address_lists("203.0.113.0/25");
+    assert_eq!(allowed_trees(&world.0)[1].longest_match([203, 0, 113, 1].into()), Some(25));
+    assert_eq!(Arc::strong_count(&first[0]), first.len(), "the cache must not keep the former list");
+}
+
+#[test]
+fn no_limit_from_takes_networks_and_lists() {
+    let mut world = ClusterStateFixture(State::default());
+    world.0.address_lists = address_lists("203.0.113.0/24");
+    let mut document = test_document(CheckType::Http, domain::Mode::Nat, 1);
+    document.services[0].client_rate = Some(5);
+    document.services[0].no_limit_from = vec!["@office".parse().unwrap(), "192.0.2.7".parse().unwrap()];
+    world.apply_document(document);
+    let trees = world.service_plan().unlimited_clients;
+    let is_exempt = |client: [u8; 4]| trees.iter().any(|tree| tree.longest_match(client.into()).is_some());
+    assert_eq!([[198, 51, 100, 1], [192, 0, 2, 7], [203, 0, 113, 1]].map(is_exempt), [true, true, false]);
+}

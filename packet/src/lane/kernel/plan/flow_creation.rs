@@ -102,9 +102,11 @@ pub(super) fn block_list_for_ebpf(service: &Service) -> &[u128] {
     service.block_filter.as_ref().map_or(&[], |filter| filter.boundaries(service.vip.is_ipv6()))
 }
 
-/// Returns the access list followed by the blocked clients, or `None` if the service has neither.
-pub(super) fn client_lists_for_ebpf(service: &Service) -> Option<Arc<[u128]>> {
+/// Returns the access list followed by the blocked clients, or `None` if the service has neither. The
+/// `references` to a service's address lists take the place of its access list.
+pub(super) fn client_lists_for_ebpf(service: &Service, references: &[u128]) -> Option<Arc<[u128]>> {
     match (access_list_for_ebpf(service), block_list_for_ebpf(service)) {
+        (_, blocks) if !references.is_empty() => Some([references, blocks].concat().into()),
         (access_list, []) => access_list.cloned(),
         (access_list, blocks) => Some([access_list.map_or(&[][..], |list| list), blocks].concat().into()),
     }

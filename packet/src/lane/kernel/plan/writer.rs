@@ -21,6 +21,7 @@ use super::flow_creation::{
     Schedule, access_list_for_ebpf, block_list_for_ebpf, can_schedule_flows, client_lists_for_ebpf,
     flow_creation_flags, load_states, offloadable_snat_addresses,
 };
+use super::network_trees::NetworkTreeWriter;
 use super::plain_services::{is_plain_service, plain_service_hints};
 use super::service_tags::FlowCacheTagAllocator;
 use super::snat_sources::SnatPool;
@@ -189,6 +190,7 @@ pub struct PlanWriter {
     /// The installed Maglev tables, keyed by service number.
     installed_tables: HashMap<u32, InstalledTables>,
     maglev_arena: Arena<SlotLine>,
+    network_trees: NetworkTreeWriter,
     /// The location of the active forwarding plan's VIP table, or `None` before the first plan.
     active_vip_table: Option<ArenaRange>,
     vip_table_arena: Arena<VipCell>,
@@ -220,7 +222,13 @@ struct InstalledTables {
 }
 
 impl InstalledTables {
-    fn is_built_from(&self, service: &Service, backends: &[(u32, bool)], sources: &SnatPool) -> bool {
+    fn is_built_from(
+        &self,
+        service: &Service,
+        backends: &[(u32, bool)],
+        sources: &SnatPool,
+        access_list: Option<&Arc<[u128]>>,
+    ) -> bool {
         let same_base = match (&self.base_maglev_table, service.previous_maglev_table()) {
             (None, None) => true,
             (Some(a), Some(b)) => Arc::ptr_eq(a, b),
@@ -231,7 +239,7 @@ impl InstalledTables {
             && self.schedule == Schedule::for_service(service)
             && *self.backends == *backends
             && self.snat_pool == *sources
-            && self.access_list.as_ref().map(|(list, _)| list) == client_lists_for_ebpf(service).as_ref()
+            && self.access_list.as_ref().map(|(list, _)| list) == access_list
     }
 
     fn allocated_arena_ranges(&self) -> impl Iterator<Item = ArenaRange> {
@@ -257,6 +265,7 @@ impl PlanWriter {
     pub fn new(maps: Arc<BpfMaps>) -> PlanWriter {
         let (places, slots) = maps.vip_and_maglev_allocators();
         PlanWriter {
+            network_trees: NetworkTreeWriter::new(maps.network_tree_allocator()),
             maps,
             installed_tables: HashMap::new(),
             maglev_arena: slots,
@@ -266,6 +275,11 @@ impl PlanWriter {
             service_state_indexes: HashSet::new(),
             backend_state_indexes: HashSet::new(),
         }
+    }
+
+    /// Returns the writer of the address lists, through which the caller frees the lists of former plans.
+    pub fn network_trees(&self) -> &NetworkTreeWriter {
+        &self.network_trees
     }
 
     /// Switches to the forwarding plan of `snapshot`. `hops` provides each backend's next hop. The
@@ -366,14 +380,16 @@ impl PlanWriter {
             };
             let pairs: Box<[(u32, bool)]> =
                 service.backends.iter().zip(numbers).map(|(b, &n)| (n, b.alive)).collect();
+            let references = self.network_trees.references(service)?;
+            let access_list = client_lists_for_ebpf(service, references.as_deref().unwrap_or_default());
             let tables = match self
                 .installed_tables
                 .get(&number)
-                .filter(|f| f.is_built_from(service, &pairs, &sources))
+                .filter(|f| f.is_built_from(service, &pairs, &sources, access_list.as_ref()))
             {
-                _ if !fits => None,
+                _ if !fits || references.is_none() => None,
                 Some(same) => Some(same.clone()),
-                None => self.write_service_tables(service, pairs, sources, &mut installed)?,
+                None => self.write_service_tables(service, pairs, sources, access_list, &mut installed)?,
             };
             if fits {
                 services.insert(number);
@@ -416,7 +432,7 @@ impl PlanWriter {
             let port = interfaces.get(&service.vip).copied().unwrap_or(abi::PORT_ANY);
             let mut record = VipEntry {
                 service_tag,
-                tick: tick as u16,
+                tick: tick as u8,
                 port,
                 ..vip_entry_for_service(service, number, tables.as_ref())
             };
@@ -471,6 +487,7 @@ impl PlanWriter {
         service: &Service,
         backends: Box<[(u32, bool)]>,
         sources: SnatPool,
+        access_list: Option<Arc<[u128]>>,
         installed: &mut ForwardingPlanInstallResult,
     ) -> Result<Option<InstalledTables>, EbpfError> {
         let (current, base) = (service.current_maglev_table(), service.previous_maglev_table());
@@ -497,7 +514,6 @@ impl PlanWriter {
             None => vec![current_slots.collect()],
         };
         tables.extend(base.map(|base| (0..base.maglev().size()).map(|i| slot(base.maglev(), i)).collect()));
-        let access_list = client_lists_for_ebpf(service);
         if let Some(boundaries) = &access_list {
             let words = |boundary: &u128| [0, 32, 64, 96].map(|shift| (boundary >> shift) as u32);
             tables.push(boundaries.iter().flat_map(words).collect());
@@ -654,12 +670,15 @@ fn vip_entry_for_service(service: &Service, number: u32, tables: Option<&Install
     set(abi::ENTRY_HAS_PERSISTENCE, service.persistence.is_some());
     set(abi::ENTRY_HAS_PASSIVE_CHECKS, service.passive_checks);
     let client_lists = tables.and_then(|t| t.access_list.as_ref());
-    let access_list = client_lists.and(access_list_for_ebpf(service));
+    let access_list_len = client_lists.and(match service.client_lists.len() {
+        0 => access_list_for_ebpf(service).map(|boundaries| boundaries.len()),
+        references => Some(references),
+    });
     let block_count = client_lists.map_or(0, |_| block_list_for_ebpf(service).len());
     // A list is empty if it blocks every address.
     let can_block = (1..1 << abi::CLIENT_BOUNDARIES_LOG2).contains(&block_count);
     set(abi::ENTRY_USES_SLOW_PATH, service.block_filter.is_some() && !can_block);
-    set(abi::ENTRY_HAS_ACCESS_LIST, access_list.is_some());
+    set(abi::ENTRY_HAS_ACCESS_LIST, access_list_len.is_some());
     let base = tables.and_then(|t| {
         Some((t.previous_maglev_arena_range?.start, t.base_maglev_table.as_ref()?.maglev().size()))
     });
@@ -690,7 +709,8 @@ fn vip_entry_for_service(service: &Service, number: u32, tables: Option<&Install
         reopen: CLOSED_TIMEOUT.min(service.idle_timeout).saturating_sub(FLOW_REOPEN_EXPIRY_MARGIN).as_nanos()
             as u64,
         client_boundaries_line: client_lists.map_or(0, |(_, range)| range.start),
-        client_boundary_count: access_list.map_or(0, |list| list.len() as u16),
+        client_boundary_count: access_list_len.unwrap_or(0) as u16,
+        has_list_references: (!service.client_lists.is_empty()).into(),
         block_boundary_count: block_count as u16,
         persistence_prefix_len: service.persistence.as_ref().map_or(0, |p| p.prefix_len.get()),
         compares_loads: tables.is_some_and(|t| matches!(t.schedule, Some(Schedule::Weights(_)))).into(),

@@ -12,7 +12,8 @@ use aya::{Ebpf, EbpfLoader};
 use super::hook::Hook;
 use super::proxy::ProxyPrograms;
 use super::sizes::{
-    MAX_HOST_ADDRESSES, MAX_MAGLEV_TABLE_MEMORY_BLOCKS, MAX_VIP_TABLE_MEMORY_BLOCKS, MapCapacities,
+    MAX_HOST_ADDRESSES, MAX_MAGLEV_TABLE_MEMORY_BLOCKS, MAX_NETWORK_TREE_MEMORY_BLOCKS,
+    MAX_VIP_TABLE_MEMORY_BLOCKS, MapCapacities,
 };
 use crate::lane::kernel::error::{EbpfError, format_error_chain, summarize_verifier_rejection};
 use crate::lane::kernel::flow_table::event_rings::EventRings;
@@ -70,6 +71,7 @@ impl LoadedEbpfProgram {
         };
         let ebpf = EbpfLoader::new()
             .map_max_entries("slots", MAX_MAGLEV_TABLE_MEMORY_BLOCKS)
+            .map_max_entries("trees", MAX_NETWORK_TREE_MEMORY_BLOCKS)
             .map_max_entries("places", MAX_VIP_TABLE_MEMORY_BLOCKS)
             .map_max_entries("pool", pool_blocks_for_flow_count(sizes.max_flows))
             .map_max_entries("cpus", cpus)

@@ -35,6 +35,10 @@ impl Default for MapCapacities {
 /// previous tables, and doubles again during a configuration update.
 pub(crate) const MAX_MAGLEV_TABLE_MEMORY_BLOCKS: u32 = 2048;
 
+/// The maximum number of memory blocks for address lists (512 MiB in total). 500,000 unrelated IPv6 addresses need a
+/// fifth of them, and twice that during an update.
+pub(crate) const MAX_NETWORK_TREE_MEMORY_BLOCKS: u32 = 256;
+
 /// The maximum number of memory blocks for VIP hash tables (a million buckets in total). Each
 /// service, address and `nat-transparent` backend needs two to four buckets.
 pub(crate) const MAX_VIP_TABLE_MEMORY_BLOCKS: u32 = 1024;

@@ -169,6 +169,7 @@ fn start_flooded_data_path(flood: Arc<Flood>) -> AfPacketDataPath {
         lease_map: Err("the test has no fence".to_owned()),
         fast_path: Some(Box::new(FloodingCpus { program, events, device, flood })),
         ebpf_flow_table_writer: None,
+        network_trees: None,
     };
     let path =
         AfPacketDataPath::start_with_fast_path(AfPacketConfig::new("eth0", None), |_, _| Ok(components))

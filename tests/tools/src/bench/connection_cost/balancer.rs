@@ -259,6 +259,7 @@ fn cluster_config(feature: Option<NatFeature>, timeout: Duration) -> ClusterConf
                 wire::allowed_networks().map(|(ip, len)| format!("{ip}/{len}")).collect();
             format!("allow = {networks:?}")
         }
+        Some(NatFeature::AddressList) => unreachable!("only wire_connections measures an address list"),
     };
     let backends = all_backends().into_iter().enumerate();
     let service = Service {
