@@ -18,6 +18,7 @@ mod service_paths;
 mod tcp;
 pub mod tls;
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
@@ -27,6 +28,7 @@ use komainu_proto::http::{
 };
 
 use self::tls::{CIPHERS, deny_client_ca_mismatch, ignored_verify_errors, require_matching_sni};
+use super::address_lists::{self, MapName, RankedAccess};
 use super::model::{ClientPolicy, HaproxyConfigModel, Listener, Pool, RouteTarget, ServiceSuspensionReason};
 use super::quote::quote;
 use super::redirect::render_redirect;
@@ -81,6 +83,8 @@ pub struct HaproxyConfigPaths {
     pub acme_challenge_map: String,
     /// Path of [`LUA_SCRIPT`], if any service needs it.
     pub lua_script: Option<String>,
+    /// The path of each map of address lists.
+    pub address_maps: BTreeMap<MapName, String>,
     /// The sockets and files of each listener, in the order of [`HaproxyConfigModel::listeners`].
     pub listener_paths: Vec<ListenerSocketsAndFiles>,
     /// The files of each service, in the order of [`HaproxyConfigModel::pools`].
@@ -135,6 +139,7 @@ pub fn render(
         out += ".if version_atleast(3.2)\n  tune.lua.bool-sample-conversion normal\n.endif\n";
         let _ = writeln!(out, "  lua-load-per-thread {script}");
     }
+    address_lists::render_paths(&mut out, &locations.address_maps);
     headers::render_header_case_adjustments(&mut out, model);
     if let Some(control) = &locations.runtime_api_socket {
         let _ = writeln!(out, "  stats socket {control} level admin\n  stats timeout {RUNTIME_API_TIMEOUT}");
@@ -270,13 +275,23 @@ fn render_log_settings(out: &mut String, name: &str, is_http: bool, access_log: 
     }
 }
 
-/// Returns the HAProxy conditions that match blocked and denied clients.
-fn rejected_client_conditions(pool: &Pool, files: &BackendSectionFilePaths) -> impl Iterator<Item = String> {
+/// Returns the HAProxy conditions that match blocked and denied clients. It first writes the rules that those
+/// conditions depend on, which begin with `rule`.
+fn rejected_client_conditions(
+    out: &mut String,
+    pool: &Pool,
+    files: &BackendSectionFilePaths,
+    rule: &str,
+) -> Vec<String> {
     let blocks = files.blocked_clients.as_deref().filter(|_| pool.has_indirect_clients);
-    let other = if pool.client_policy.allowed_networks.is_empty() { "allow" } else { "deny" };
-    let denied =
-        files.client_acl_map.as_ref().map(|map| format!("{{ src,map_ip({map},{other}) -m str deny }}"));
-    blocks.map(blocked_clients::condition).into_iter().chain(denied)
+    let clients: &ClientPolicy = &pool.client_policy;
+    let own_map: Option<&str> = files.client_acl_map.as_deref();
+    let other = if clients.allowed_networks.is_empty() { "allow" } else { "deny" };
+    let denied = match RankedAccess::new(&clients.allowed_networks, &clients.denied_networks) {
+        Some(access) => Some(access.render_rules(out, rule, own_map)),
+        None => own_map.map(|map| format!("{{ src,map_ip({map},{other}) -m str deny }}")),
+    };
+    blocks.map(blocked_clients::condition).into_iter().chain(denied).collect()
 }
 
 /// Writes the rules for blocks, `allow`, `deny` and `client_rate`.
@@ -289,7 +304,7 @@ fn render_client_policy(out: &mut String, pool: &Pool, files: &BackendSectionFil
             "deny deny_status 429 content-type text/plain string \"too many requests\" hdr Retry-After 1",
         ),
     };
-    for condition in rejected_client_conditions(pool, files) {
+    for condition in rejected_client_conditions(out, pool, files, rule) {
         let _ = writeln!(out, "  {rule} {forbidden} if {condition}");
     }
     if let Some(rate) = pool.client_policy.rate_limit {
@@ -475,8 +490,12 @@ pub fn sorry_page_response(text: &str) -> String {
     )
 }
 
-/// Returns the map from each network to `allow` or `deny`, or `None` if all clients are allowed.
+/// Returns the map from each network to `allow` or `deny`, or `None` if there is no such network. Beside
+/// address lists, the values are ranks instead.
 pub fn client_acl_map(clients: &ClientPolicy) -> Option<String> {
+    if let Some(access) = RankedAccess::new(&clients.allowed_networks, &clients.denied_networks) {
+        return access.own_map();
+    }
     let lists = [("allow", &clients.allowed_networks), ("deny", &clients.denied_networks)];
     let lines =
         lists.iter().flat_map(|(word, list)| list.iter().map(move |network| format!("{network} {word}\n")));
@@ -485,8 +504,6 @@ pub fn client_acl_map(clients: &ClientPolicy) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use komainu_proto::domain::{BackendTls, Http};
 
     use komainu_proto::login::Login;
@@ -564,7 +581,7 @@ mod tests {
                 shares_hostname_with_protected_service: true,
                 suspension_reason: None,
             }],
-            blocked_clients: String::new(),
+            ..HaproxyConfigModel::default()
         }
     }
 

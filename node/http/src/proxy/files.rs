@@ -1,5 +1,6 @@
 //! Creates the in-memory files that HAProxy's configuration refers to.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use komainu_config::pem::{self, CERTIFICATE_LABEL};
 use komainu_state::Certificate;
 use komainu_state::encryption::ClusterKey;
 
+use super::address_lists::{self, MapName};
 use super::config::{self, HaproxyConfigPaths, ListenerSocketsAndFiles, ordinary_requests, tls};
 use super::model::{HaproxyConfigModel, Pool};
 use super::runtime_certificates::{self, CertificatesLoadedInHaproxy, ChallengeResponses, LoadedCertificate};
@@ -32,6 +34,7 @@ pub struct HaproxyAuxiliaryFiles {
     lua_script: Option<OwnedFd>,
     /// The list of blocked clients, if any service needs it.
     blocked_clients: Option<OwnedFd>,
+    address_maps: BTreeMap<MapName, OwnedFd>,
     /// For each service: its sorry page, the CA certificates for its backends, its client ACL, its
     /// persistence map, and its map for the shared hash.
     haproxy_fds_per_service: Vec<[Option<OwnedFd>; 5]>,
@@ -116,6 +119,7 @@ impl HaproxyAuxiliaryFiles {
         let blocked_clients = has_indirect_clients.then_some(&model.blocked_clients);
         Ok(HaproxyAuxiliaryFiles {
             blocked_clients: create_memfd_if_some("komainu-blocks", blocked_clients).map_err(failed)?,
+            address_maps: create_address_maps(model).map_err(failed)?,
             listener_files: listeners,
             certificate_list_file: process::create_in_memory_file("komainu-certificates", &listed.0)
                 .map_err(failed)?,
@@ -156,6 +160,7 @@ impl HaproxyAuxiliaryFiles {
             .chain([&self.certificate_list_file, &self.acme_challenge_map])
             .chain(&self.lua_script)
             .chain(&self.blocked_clients)
+            .chain(self.address_maps.values())
             .chain(pools)
     }
 
@@ -227,10 +232,24 @@ impl HaproxyAuxiliaryFiles {
             certificate_list: process::fd_path(&self.certificate_list_file),
             acme_challenge_map: answers,
             lua_script: path(&self.lua_script),
+            address_maps: self
+                .address_maps
+                .iter()
+                .map(|(name, fd)| (name.clone(), process::fd_path(fd)))
+                .collect(),
             listener_paths: listeners.collect(),
             pool_paths: pools.collect(),
         }
     }
+}
+
+fn create_address_maps(model: &HaproxyConfigModel) -> io::Result<BTreeMap<MapName, OwnedFd>> {
+    let mut files = BTreeMap::new();
+    for (name, content) in &model.address_maps {
+        let text: String = address_lists::map_lines(name, content).collect();
+        files.insert(name.clone(), process::create_in_memory_file("komainu-list", &text)?);
+    }
+    Ok(files)
 }
 
 fn create_pool_files(pool: &Pool) -> io::Result<[Option<OwnedFd>; 5]> {

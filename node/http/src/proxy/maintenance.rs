@@ -1,26 +1,34 @@
 //! Turns clients away from a service in maintenance.
 //!
-//! Every pool has two address lists, which are empty in normal operation. The runtime API fills them, because
+//! Every pool has up to three ACLs, which are empty in normal operation. The runtime API fills them, because
 //! after a reload the old process would still forward one request on each keep-alive connection.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use komainu_proto::network_entry::{NetworkEntry, lists_in, networks_in};
 use komainu_state::State;
+
+use super::address_lists::{maintenance_pattern, maintenance_sample, needs_maintenance_map};
 
 /// HAProxy numbers its other lists from 0, and an ID has 31 bits.
 const FIRST_ACL_ID: u32 = 1 << 30;
+/// The distance between the IDs of two pools.
+const IDS_PER_POOL: u32 = 4;
 const ALL_CLIENTS: [&str; 2] = ["0.0.0.0/0", "::/0"];
 const DEFAULT_PAGE: &str = "<!doctype html><title>Maintenance</title><h1>This site is down for maintenance</h1>\
                             <p>Please try again later.</p>";
 
-/// The address lists of one pool.
+/// The ACLs of one pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MaintenanceAcls {
-    /// The ID of the list of clients that are turned away. The list of exceptions has the next ID.
+    /// The ID of the ACL of clients that are turned away. The next ID is that of the networks that get through, and
+    /// the one after it that of the address lists that do.
     id: u32,
     /// The networks that get through, or `None` in normal operation.
-    exceptions: Option<Vec<String>>,
+    exceptions: Option<Vec<NetworkEntry>>,
+    /// Whether the ACL for address lists exists.
+    can_admit_lists: bool,
 }
 
 /// The lists of each pool, by its name.
@@ -28,11 +36,11 @@ pub(super) type AclsByPool = BTreeMap<String, MaintenanceAcls>;
 
 pub(super) fn acls_from_state(state: &State) -> AclsByPool {
     let proxied = state.services.iter().filter(|service| service.config.mode.is_proxied());
+    let can_admit_lists: bool = needs_maintenance_map(state);
     let acls = proxied.map(|service| {
-        let id = FIRST_ACL_ID + service.id.0 % (FIRST_ACL_ID / 2) * 2;
-        let allowed = service.maintenance.as_ref().map(|maintenance| &maintenance.settings.allow);
-        let exceptions = allowed.map(|networks| networks.iter().map(ToString::to_string).collect());
-        (service.config.internal_name().to_owned(), MaintenanceAcls { id, exceptions })
+        let id = FIRST_ACL_ID + service.id.0 % (FIRST_ACL_ID / IDS_PER_POOL) * IDS_PER_POOL;
+        let exceptions = service.maintenance.as_ref().map(|maintenance| maintenance.settings.allow.clone());
+        (service.config.internal_name().to_owned(), MaintenanceAcls { id, exceptions, can_admit_lists })
     });
     acls.collect()
 }
@@ -54,15 +62,28 @@ impl MaintenanceAcls {
 
     fn condition(&self) -> String {
         let closed = self.exceptions.as_ref().map(|_| ALL_CLIENTS.join(" ")).unwrap_or_default();
-        let exceptions = self.exceptions.as_deref().unwrap_or_default().join(" ");
-        format!("{{ src -u {} {closed} }} !{{ src -u {} {exceptions} }}", self.id, self.id + 1)
+        let exceptions: &[NetworkEntry] = self.exceptions.as_deref().unwrap_or_default();
+        let networks: Vec<String> = networks_in(exceptions).map(|network| network.to_string()).collect();
+        let mut condition =
+            format!("{{ src -u {} {closed} }} !{{ src -u {} {} }}", self.id, self.id + 1, networks.join(" "));
+        if self.can_admit_lists {
+            let patterns: Vec<String> = lists_in(exceptions).map(maintenance_pattern).collect();
+            let sample: String = maintenance_sample();
+            let _ = write!(condition, " !{{ {sample} -u {} -m sub {} }}", self.id + 2, patterns.join(" "));
+        }
+        condition
     }
 
     /// Returns the commands that change these lists to those of `wanted`.
     fn update_commands(&self, wanted: &MaintenanceAcls) -> Vec<String> {
         let Some(exceptions) = &wanted.exceptions else { return vec![format!("clear acl #{}", self.id)] };
         let mut commands = vec![format!("clear acl #{}", self.id + 1)];
-        commands.extend(exceptions.iter().map(|network| format!("add acl #{} {network}", self.id + 1)));
+        commands.extend(networks_in(exceptions).map(|network| format!("add acl #{} {network}", self.id + 1)));
+        if self.can_admit_lists {
+            commands.push(format!("clear acl #{}", self.id + 2));
+            let patterns = lists_in(exceptions).map(maintenance_pattern);
+            commands.extend(patterns.map(|pattern| format!("add acl #{} {pattern}", self.id + 2)));
+        }
         if self.exceptions.is_none() {
             commands.extend(ALL_CLIENTS.map(|network| format!("add acl #{} {network}", self.id)));
         }
@@ -70,14 +91,40 @@ impl MaintenanceAcls {
     }
 }
 
-/// Updates `loaded`, the lists of a process, and returns the commands that do the same in the process.
-pub(super) fn update_commands(loaded: &mut AclsByPool, wanted: &AclsByPool) -> Vec<String> {
+/// Updates `loaded`, the lists of a process, and returns the commands that do the same in the process. A
+/// maintenance waits until the process has every address list that it admits, which `has_list` tells.
+pub(super) fn update_commands(
+    loaded: &mut AclsByPool,
+    wanted: &AclsByPool,
+    has_list: impl Fn(&str) -> bool,
+) -> Vec<String> {
     let mut commands = Vec::new();
     for (pool, acls) in loaded {
-        if let Some(wanted) = wanted.get(pool).filter(|wanted| wanted.exceptions != acls.exceptions) {
+        if let Some(wanted) = wanted.get(pool).filter(|wanted| wanted.exceptions != acls.exceptions)
+            && lists_in(wanted.exceptions.as_deref().unwrap_or_default()).all(&has_list)
+        {
             commands.extend(acls.update_commands(wanted));
             acls.exceptions.clone_from(&wanted.exceptions);
         }
     }
     commands
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maintenance_begins_only_when_the_process_has_its_address_lists() {
+        let acls = |exceptions| {
+            AclsByPool::from([("a".to_owned(), MaintenanceAcls { id: 4, exceptions, can_admit_lists: true })])
+        };
+        let mut loaded: AclsByPool = acls(None);
+        let wanted: AclsByPool = acls(Some(vec!["@office".parse().unwrap()]));
+        assert_eq!(update_commands(&mut loaded, &wanted, |_| false), [""; 0]);
+        assert_eq!(
+            update_commands(&mut loaded, &wanted, |list| list == "office").join(";"),
+            "clear acl #5;clear acl #6;add acl #6 ,office,;add acl #4 0.0.0.0/0;add acl #4 ::/0"
+        );
+    }
 }

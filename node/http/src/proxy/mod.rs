@@ -28,6 +28,7 @@
 //! | `removed_routes` | Routes the requests for a removed service in an old process. |
 //! | `maintenance` | Starts and ends the maintenance of a service without a reload. |
 //! | `blocked_clients` | Blocks and unblocks clients without a reload. |
+//! | `address_lists`, `address_list_updates` | Look clients up in address lists, and replace those without a reload. |
 //! | `renames` | Translates between current and internal names. |
 //! | `hash_ring` | Predicts the server that a hash scheduler selects for a client. |
 //! | [`statistics`] | Collects statistics for each backend. |
@@ -42,6 +43,8 @@
 //! in-memory files that only the process inherits, so no private key is written to disk
 //! unencrypted.
 
+mod address_list_updates;
+mod address_lists;
 mod blocked_clients;
 pub mod ca_validation;
 pub mod certificate;

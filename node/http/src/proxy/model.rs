@@ -11,12 +11,12 @@ use std::sync::Arc;
 use komainu_proto::affinity::StickyBy;
 use komainu_proto::domain::{Backend, Document, HashBy, Http, Mode, Scheduler, Service, TlsProfile};
 use komainu_proto::http::{DEFAULT_CLIENT_TIMEOUT_MS, parse_header_match};
-use komainu_proto::network::Network;
-use komainu_proto::network_entry::networks_in;
+use komainu_proto::network_entry::NetworkEntry;
 use komainu_state::placement::SourceHashes;
 use komainu_state::{State, paths};
 
 use self::cookies::CookieNames;
+use super::address_lists::{self, AddressMaps, MapContent, MapName};
 use super::config::custom_lines;
 use super::maintenance::MaintenanceAcls;
 use super::source_persistence::SourcePersistence;
@@ -30,6 +30,8 @@ pub struct HaproxyConfigModel {
     pub pools: Vec<Pool>,
     /// The list of blocked clients that a new HAProxy process loads. It is empty until a process starts.
     pub blocked_clients: String,
+    /// The maps of address lists that a new HAProxy process loads. Each is empty until a process starts.
+    pub address_maps: AddressMaps,
 }
 
 /// The settings and routes of one VIP and port.
@@ -40,9 +42,9 @@ pub struct Listener {
     /// Whether the proxy terminates TLS.
     pub terminates_tls: bool,
     /// Networks whose connections begin with the PROXY protocol.
-    pub proxy_protocol_sources: BTreeSet<Network>,
+    pub proxy_protocol_sources: BTreeSet<NetworkEntry>,
     /// Networks of HTTP proxies whose `X-Forwarded-*` headers are trusted.
-    pub trusted_proxies: BTreeSet<Network>,
+    pub trusted_proxies: BTreeSet<NetworkEntry>,
     /// Whether any service on this listener has an access log.
     pub access_log: bool,
     /// The TLS settings for hosts that are not in `tls_by_host`.
@@ -189,10 +191,10 @@ impl Pool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientPolicy {
     /// Allowed networks.
-    pub allowed_networks: Vec<Network>,
+    pub allowed_networks: Vec<NetworkEntry>,
     /// Denied networks. The most specific network in either list decides. A client that matches
     /// neither list is allowed only if `allow` is empty.
-    pub denied_networks: Vec<Network>,
+    pub denied_networks: Vec<NetworkEntry>,
     /// The per-client limit of requests per second. In mode `tcp`, it limits connections per
     /// second.
     pub rate_limit: Option<u32>,
@@ -219,6 +221,9 @@ impl HaproxyConfigModel {
         for at in listener_addresses(state) {
             model.listeners.entry(at).or_default();
         }
+        if address_lists::needs_maintenance_map(state) {
+            model.address_maps.insert(MapName::Maintenance, MapContent::new());
+        }
         model
     }
 
@@ -231,10 +236,11 @@ impl HaproxyConfigModel {
             let is_tcp = service.mode == Mode::Tcp;
             let http = service.http.clone().unwrap_or_default();
             let clients = ClientPolicy {
-                allowed_networks: networks_in(&service.allow).collect(),
-                denied_networks: networks_in(&service.deny).collect(),
+                allowed_networks: service.allow.clone(),
+                denied_networks: service.deny.clone(),
                 rate_limit: service.client_rate,
             };
+            model.address_maps.extend(address_lists::maps_named_by(service));
             let mut own_tls = Vec::new();
             for at in State::listen_addresses(service) {
                 let own = at.port() == service.port;
@@ -248,8 +254,8 @@ impl HaproxyConfigModel {
                 let listener = model.listeners.entry(at).or_default();
                 listener.tcp_service = is_tcp.then(|| service.internal_name().to_owned());
                 listener.terminates_tls |= own && http.tls;
-                listener.proxy_protocol_sources.extend(networks_in(&http.proxy_protocol_from));
-                listener.trusted_proxies.extend(networks_in(&http.forwarded_from));
+                listener.proxy_protocol_sources.extend(http.proxy_protocol_from.iter().cloned());
+                listener.trusted_proxies.extend(http.forwarded_from.iter().cloned());
                 listener.access_log |= http.access_log;
                 listener
                     .certificate_headers

@@ -15,6 +15,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
+use super::address_lists::render_acl;
 use super::model::{Listener, RouteTarget};
 use super::process;
 use super::routes::{append_map_entry, target_name};
@@ -89,8 +90,8 @@ pub fn render_connection_rules(out: &mut String, listener: &Listener, vip: Socke
         out,
         "  tcp-request connection set-dst {family}({address})\n  tcp-request connection set-dst-port int({port})\n"
     );
-    for network in &listener.proxy_protocol_sources {
-        let _ = writeln!(out, "  tcp-request connection expect-proxy layer4 if {{ src {network} }}");
+    if render_acl(out, "sends-proxy-header", "src", &listener.proxy_protocol_sources) {
+        *out += "  tcp-request connection expect-proxy layer4 if sends-proxy-header\n";
     }
 }
 

@@ -141,18 +141,37 @@ pub fn update_map(
 /// # Errors
 /// Fails if the process does not respond or rejects a command.
 pub(super) fn replace_map(socket: &Path, file: &str, text: &str) -> io::Result<()> {
-    let response = query(socket, &format!("prepare map {file}"))?;
-    let version = response.trim().strip_prefix("New version created: ");
-    let version = version.ok_or_else(|| io::Error::other(response.trim().to_owned()))?;
-    let mut lines = text.split_inclusive('\n').peekable();
-    while lines.peek().is_some() {
-        let mut command = format!("add map @{version} {file} <<\n");
-        while let Some(line) = lines.next_if(|_| command.len() < MAX_LINE_LEN) {
-            command += line;
-        }
+    let version: u32 = parse_map_version(&query(socket, &format!("prepare map {file}"))?)?;
+    for command in commands_to_fill_map(file.to_owned(), version, text.split_inclusive('\n')) {
         execute(socket, vec![command])?;
     }
     execute(socket, vec![format!("commit map @{version} {file}")])
+}
+
+/// Returns the version in the response to `prepare map`.
+///
+/// # Errors
+/// Fails if HAProxy has rejected the command.
+pub(super) fn parse_map_version(response: &str) -> io::Result<u32> {
+    let version = response.trim().strip_prefix("New version created: ").and_then(|text| text.parse().ok());
+    version.ok_or_else(|| io::Error::other(response.trim().to_owned()))
+}
+
+/// Returns the commands that add `lines` to a prepared version of the map `file`. Each line ends with a line break.
+pub(super) fn commands_to_fill_map(
+    file: String,
+    version: u32,
+    lines: impl Iterator<Item = impl AsRef<str>>,
+) -> impl Iterator<Item = String> {
+    let mut lines = lines.peekable();
+    std::iter::from_fn(move || {
+        lines.peek()?;
+        let mut command = format!("add map @{version} {file} <<\n");
+        while let Some(line) = lines.next_if(|_| command.len() < MAX_LINE_LEN) {
+            command += line.as_ref();
+        }
+        Some(command)
+    })
 }
 
 /// A persistent connection to the runtime API. A stopping HAProxy process keeps

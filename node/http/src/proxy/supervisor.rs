@@ -3,13 +3,14 @@
 //! A thread compares the state with the process every [`LOOP_INTERVAL`]. A change of hosts, paths or
 //! certificates causes a reload: a new process starts, and both accept from the same sockets until
 //! the new one is ready. The old one then stops accepting and exits after its last connection. A
-//! change of backends or of blocked clients needs no reload. It is sent through the runtime API, also to
+//! change of backends, address lists or blocks needs no reload. It is sent through the runtime API, also to
 //! the [`old_processes`].
 //!
 //! A process that dies is restarted on the next tick, and new connections wait in the accept queues
 //! meanwhile. If no process can be started, this node reports its proxy as down, and the owner's
 //! data path sends clients to the other balancer's proxy. [`stalls`] handles a process that does not respond.
 
+mod address_maps;
 mod client_blocks;
 mod lifecycle;
 mod node_drain;
@@ -32,7 +33,7 @@ use komainu_cluster::{ClusterHandle, ClusterView};
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{NodeId, Scheduler};
 use komainu_state::encryption::ClusterKey;
-use komainu_state::{Certificate, Change, ServiceState, State};
+use komainu_state::{AddressLists, Certificate, Change, ServiceState, State};
 use komainu_system::lock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -43,6 +44,8 @@ use self::lifecycle::{Lifecycle, ListedProxies};
 use self::node_drain::NodeDrain;
 use self::reload::StartingProxy;
 use self::session_closer::SessionCloser;
+use super::address_list_updates::AddressMapsInHaproxy;
+use super::address_lists::{self, AddressMaps};
 use super::files::RejectedCertificates;
 use super::maintenance::{self, AclsByPool};
 use super::model::{HaproxyConfigModel, listener_addresses};
@@ -169,6 +172,9 @@ struct DesiredState {
     hashed_services: Vec<Arc<ServiceState>>,
     shared_hash_maps: SharedHashMaps,
     maintenance: Arc<AclsByPool>,
+    /// The lists from which `address_maps` was computed.
+    address_lists: AddressLists,
+    address_maps: Arc<AddressMaps>,
     config_model: Arc<HaproxyConfigModel>,
     servers: Arc<HaproxyServers>,
 }
@@ -187,6 +193,9 @@ struct RunningProxy {
     maintenance: Arc<AclsByPool>,
     /// The commands for `maintenance` that the process has not acknowledged.
     unsent_maintenance_commands: Vec<String>,
+    address_maps: AddressMapsInHaproxy,
+    /// The maps of the latest update that has ended.
+    confirmed_address_maps: Arc<AddressMaps>,
     /// The servers of the latest update that the process has acknowledged.
     confirmed_servers: Arc<HaproxyServers>,
     /// The path of each service's map from sticky clients to servers.
@@ -392,6 +401,7 @@ impl SupervisorThread {
                 *shared_error = Some(error);
             }
         }
+        self.update_address_maps();
         self.yield_to_other_proxies_if_stalled(state);
         if self.lifecycle.is_outage(Instant::now()) {
             // Closing the sockets resets the queued connections, so their clients reconnect.
@@ -478,6 +488,7 @@ impl SupervisorThread {
                 && are_all_pointers_equal(desired.certificates.iter(), state.certificates.iter())
                 && are_all_pointers_equal(desired.hashed_services.iter(), hashed())
                 && desired.local_verdicts == local_verdicts
+                && desired.address_lists == state.address_lists
                 && desired.config_model.listeners.keys().copied().eq(listener_addresses(state))
         });
         if same {
@@ -486,9 +497,14 @@ impl SupervisorThread {
         self.statistics.failure_log().set_renames(Renames::from_state(state));
         let wanted_servers = local_verdicts.apply_to_servers(state);
         let config_model = Arc::new(HaproxyConfigModel::from_state(state));
+        let address_maps: AddressMaps = address_lists::maps_from_state(state);
+        let previous_maps = self.desired_state.as_ref().map(|desired| desired.address_maps.clone());
+        let unchanged_maps = previous_maps.filter(|previous| **previous == address_maps);
         let new = DesiredState {
             hashed_services: hashed().cloned().collect(),
             maintenance: Arc::new(maintenance::acls_from_state(state)),
+            address_lists: state.address_lists.clone(),
+            address_maps: unchanged_maps.unwrap_or_else(|| Arc::new(address_maps)),
             shared_hash_maps: shared_hash::render_maps(&config_model, state, &wanted_servers),
             services: proxied().cloned().collect(),
             certificates: state.certificates.clone(),
@@ -580,7 +596,9 @@ impl SupervisorThread {
         let is_stalled = self.lifecycle.running().is_some_and(|running| !running.is_responsive());
         if up_to_date {
             self.report_applied_backends(state);
-            self.statistics.set_loaded_raft_index(state.index);
+            if self.lifecycle.running().is_some_and(|running| running.has_address_maps_of(desired)) {
+                self.statistics.set_loaded_raft_index(state.index);
+            }
             *lock(&self.served_challenges) = answers.into_keys().collect();
             self.starting_proxy = None;
             self.clear_error();
@@ -670,7 +688,9 @@ impl RunningProxy {
     /// Starts and ends the maintenance of services. After a timeout, the next call repeats the commands.
     fn update_maintenance(&mut self, wanted: &Arc<AclsByPool>) -> io::Result<()> {
         if !Arc::ptr_eq(&self.maintenance, wanted) {
-            let commands = maintenance::update_commands(Arc::make_mut(&mut self.maintenance), wanted);
+            let has_list = |list: &str| self.address_maps.is_ready_for_maintenance(list);
+            let commands =
+                maintenance::update_commands(Arc::make_mut(&mut self.maintenance), wanted, has_list);
             self.unsent_maintenance_commands.extend(commands);
             if self.maintenance == *wanted {
                 self.maintenance = wanted.clone();

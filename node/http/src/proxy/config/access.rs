@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use komainu_proto::domain::Http;
 
+use crate::proxy::address_lists::render_acl;
 use crate::proxy::model::Pool;
 use crate::proxy::quote::quote;
 
@@ -43,13 +44,8 @@ pub fn render_auth_sections(out: &mut String, pool: &Pool) {
 
 /// Writes the rules that reject unauthenticated requests.
 pub fn render_auth_rules(out: &mut String, pool: &Pool) {
-    let mut needs_login = "";
-    // A line has at most 64 words.
-    for networks in pool.proxy_settings.no_login_from.chunks(32) {
-        let networks: Vec<String> = networks.iter().map(ToString::to_string).collect();
-        let _ = writeln!(out, "  acl needs-no-login src {}", networks.join(" "));
-        needs_login = " !needs-no-login";
-    }
+    let has_exceptions: bool = render_acl(out, "needs-no-login", "src", &pool.proxy_settings.no_login_from);
+    let needs_login: &str = if has_exceptions { " !needs-no-login" } else { "" };
     let if_login = if needs_login.is_empty() { String::new() } else { format!(" if{needs_login}") };
     if !pool.proxy_settings.users.is_empty() {
         render_basic_auth(out, &pool.name, (needs_login, &if_login));

@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use super::if_all;
+use crate::proxy::address_lists::render_acl;
 use crate::proxy::model::Listener;
 
 /// The HAProxy rules that validate the request target and the host.
@@ -16,9 +17,7 @@ const MAX_TRUSTED_PROXIES: u32 = 4;
 /// connections from a `forwarded_from` network.
 pub fn render_acls(out: &mut String, listener: &Listener) {
     *out += "  acl via-trusted-proxy var(txn.trusted) -m found\n";
-    for network in &listener.trusted_proxies {
-        let _ = writeln!(out, "  acl is-trusted-proxy src {network}");
-    }
+    render_acl(out, "is-trusted-proxy", "src", &listener.trusted_proxies);
 }
 
 /// Writes the first of a frontend's complete rules. They store the validated host name in `txn.host` and set

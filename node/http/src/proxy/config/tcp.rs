@@ -100,7 +100,7 @@ fn render_client_policy(out: &mut String, pool: &Pool, files: &BackendSectionFil
     } else {
         "tcp-request session"
     };
-    for condition in rejected_client_conditions(pool, files) {
+    for condition in rejected_client_conditions(out, pool, files, rule) {
         let _ = writeln!(out, "  {rule} reject if {condition}");
     }
     if let Some(rate) = pool.client_policy.rate_limit {

@@ -19,6 +19,8 @@ use komainu_proto::diagnostics::Warning;
 use komainu_system::lock;
 
 use super::{RunningProxy, SupervisorThread};
+use crate::proxy::address_list_updates::AddressMapsInHaproxy;
+use crate::proxy::address_lists::AddressMaps;
 use crate::proxy::blocked_clients::{self, BlockListInHaproxy, BlockedNetworks};
 use crate::proxy::config::custom_lines;
 use crate::proxy::files::HaproxyAuxiliaryFiles;
@@ -61,6 +63,7 @@ pub(super) struct StartingProxy {
     shared_hash_maps: SharedHashMaps,
     maintenance: Arc<AclsByPool>,
     blocked_networks: BlockedNetworks,
+    address_maps: Arc<AddressMaps>,
     bind_addresses: Vec<SocketAddr>,
     challenge_responses: ChallengeResponses,
     /// The services whose custom HAProxy configuration lines are invalid.
@@ -140,6 +143,9 @@ impl SupervisorThread {
         };
         let mut effective = HaproxyConfigModel::clone(model);
         effective.blocked_clients = blocked_clients::render_list(&self.client_blocks.wanted);
+        for (name, content) in &mut effective.address_maps {
+            *content = desired.address_maps.get(name).cloned().unwrap_or_default();
+        }
         if let Some(running) = self.responsive_process() {
             self.stick_tables.read_all_tables(&running.runtime_api_socket);
         }
@@ -191,6 +197,7 @@ impl SupervisorThread {
             shared_hash_maps: desired.shared_hash_maps.clone(),
             maintenance: desired.maintenance.clone(),
             blocked_networks: self.client_blocks.wanted.clone(),
+            address_maps: desired.address_maps.clone(),
             bind_addresses: binds.to_vec(),
             challenge_responses: answers.clone(),
             invalid_services,
@@ -207,6 +214,7 @@ impl SupervisorThread {
             shared_hash_maps,
             maintenance,
             blocked_networks,
+            address_maps,
             bind_addresses: binds,
             challenge_responses: answers,
             invalid_services,
@@ -246,6 +254,8 @@ impl SupervisorThread {
             confirmed_servers: servers,
             maintenance,
             unsent_maintenance_commands: Vec::new(),
+            address_maps: AddressMapsInHaproxy::new(paths.address_maps, &address_maps),
+            confirmed_address_maps: address_maps,
             accepts_clients: true,
             is_stopping: false,
             client_map_paths: self.stick_tables.client_map_paths(),
