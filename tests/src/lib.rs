@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used)]
 
 pub mod acme;
+pub mod address_list;
 pub mod bird;
 pub mod chaos;
 pub mod data_path;

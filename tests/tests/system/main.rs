@@ -53,6 +53,7 @@ mod input_limits;
 mod interface;
 mod kernel;
 mod life_cycle;
+mod listed_clients;
 mod management_address;
 mod manual;
 mod metrics;

@@ -12,10 +12,13 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use komainu_packet::lane::DataPathKind;
+use komainu_tests::with_data_path;
 
 use self::systems::System;
 use self::table::{Column, Sample, Table};
-use self::workload::Workload::{self, Close, File, Http, Http2, Https, HttpsFile, Spread, Tcp, TcpFile};
+use self::workload::Workload::{
+    self, Close, File, Http, Http2, Https, HttpsFile, NatClose, Spread, Tcp, TcpFile,
+};
 use crate::turns::{self, PausedLoad};
 
 const MANY_SITES: usize = 300;
@@ -35,10 +38,12 @@ enum Comparison {
     OneSite,
     ManySites,
     XdpWithTc,
+    /// The baseline is the same cluster without an address list.
+    AddressList(DataPathKind),
 }
-use Comparison::{ManySites, OneSite, XdpWithTc};
+use Comparison::{AddressList, ManySites, OneSite, XdpWithTc};
 
-const ROWS: [(&str, Comparison, Workload); 14] = [
+const ROWS: [(&str, Comparison, Workload); 20] = [
     ("1 site, HTTP", OneSite, Http),
     ("1 site, HTTPS", OneSite, Https),
     ("1 site, HTTP/2", OneSite, Http2),
@@ -53,6 +58,12 @@ const ROWS: [(&str, Comparison, Workload); 14] = [
     ("`xdp`, mode `http`, files of 1 MB", XdpWithTc, File),
     ("`xdp`, mode `tcp`", XdpWithTc, Tcp),
     ("`xdp`, mode `tcp`, files of 1 MB", XdpWithTc, TcpFile),
+    ("`tc` with a list, HTTP", AddressList(DataPathKind::Tc), Http),
+    ("`tc` with a list, one HTTP request per connection", AddressList(DataPathKind::Tc), Close),
+    ("`tc` with a list, the same in mode `nat`", AddressList(DataPathKind::Tc), NatClose),
+    ("`xdp` with a list, HTTP", AddressList(DataPathKind::Xdp), Http),
+    ("`xdp` with a list, one HTTP request per connection", AddressList(DataPathKind::Xdp), Close),
+    ("`xdp` with a list, the same in mode `nat`", AddressList(DataPathKind::Xdp), NatClose),
 ];
 
 /// Measures the selected rows, and prints them as a table.
@@ -85,6 +96,10 @@ fn start_systems(comparison: Comparison, options: &Options) -> Result<Vec<System
             System::start_without_offloads(Column::Own, DataPathKind::Xdp)?,
             System::start_without_offloads(Column::Tc, DataPathKind::Tc)?,
         ]);
+    }
+    if let AddressList(data_path) = comparison {
+        let start = |column| with_data_path(data_path, || System::start_komainu(column, None, 1));
+        return Ok(vec![start(Column::Own)?.with_address_list(), start(Column::Baseline)?]);
     }
     let site_count = if comparison == ManySites { MANY_SITES } else { 1 };
     let own = System::start_komainu(Column::Own, None, site_count)?;

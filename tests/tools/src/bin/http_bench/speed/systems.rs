@@ -11,16 +11,18 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, StandardTopology, standard};
 use komainu_packet::lane::DataPathKind;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, http_service, vip, with_data_path};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, address_list, http_service, vip, with_data_path};
 use komainu_tools::bench::idle::cpu_time;
 
 use super::peers::{self, Sites};
 use super::table::Column;
-use super::workload::{TCP_PORT, host_name};
+use super::workload::{NAT_PORT, TCP_PORT, host_name};
 use crate::backend::{SERVER_PORT, start_web_server};
 
 /// The file in which `http_service::start_cluster` leaves its first certificate.
 const CERTIFICATE_FILE: &str = "0-full.pem";
+/// The size of a large country's address list.
+const LISTED_NETWORKS: u32 = 50_000;
 
 pub struct System {
     pub column: Column,
@@ -83,6 +85,19 @@ impl System {
         })
     }
 
+    /// Makes every service of a cluster allow only a large address list, which includes the client.
+    pub fn with_address_list(mut self) -> System {
+        let Network::Cluster(bed) = &self.network else { return self };
+        let mut networks: Vec<String> = address_list::unrelated_networks(LISTED_NETWORKS - 1);
+        networks.push(bed.client().ipv4_address(SERVICE_SEGMENT).to_string());
+        address_list::load(bed, "country", &networks);
+        let before = http_service::all_proxy_pids(bed);
+        bed.cluster.cli_expect_success("wit", &["service", "set", "*", "allow=@country", "--yes"]).unwrap();
+        http_service::wait_until_proxies_are_replaced(bed, &before);
+        self.proxy_pids = http_service::proxy_pids(bed, &bed.wait_for_owner());
+        self
+    }
+
     pub fn lab(&self) -> &Lab {
         match &self.network {
             Network::Cluster(bed) => &bed.cluster.lab,
@@ -128,7 +143,8 @@ fn backend_address(lab: &Lab) -> SocketAddr {
     SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), SERVER_PORT)
 }
 
-/// Returns each site with and without TLS, and a service in mode `tcp`. Like the peers, they have no health checks.
+/// Returns each site with and without TLS, and services in the modes `tcp` and `nat`. Like the peers, they
+/// have no health checks.
 fn cluster_config(lab: &Lab, site_count: usize) -> ClusterConfigBuilder {
     let service = |name: &str, port: u16, mode: &'static str, extra_toml: String| Service {
         backends: vec![("be1".to_owned(), backend_address(lab))],
@@ -143,5 +159,6 @@ fn cluster_config(lab: &Lab, site_count: usize) -> ClusterConfigBuilder {
             config = config.with_service(service(&format!("{scheme}{site}"), port, "http", keys));
         }
     }
-    config.with_service(service("plain", TCP_PORT, "tcp", String::new()))
+    config = config.with_service(service("plain", TCP_PORT, "tcp", String::new()));
+    config.with_service(service("nat", NAT_PORT, "nat", String::new()))
 }

@@ -12,6 +12,8 @@ use crate::load::CONCURRENT_CONNECTIONS;
 
 /// The port of the service in mode `tcp`.
 pub const TCP_PORT: u16 = 8000;
+/// The port of the service in mode `nat`.
+pub const NAT_PORT: u16 = 8001;
 /// The headers of a browser, apart from `Host` and `Connection`.
 const BROWSER_HEADERS: [&str; 9] = [
     "User-Agent: Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0",
@@ -50,6 +52,8 @@ pub enum Workload {
     Http2,
     /// One HTTP request per connection.
     Close,
+    /// The same through mode `nat`.
+    NatClose,
     /// HTTPS to all sites in turn. The other workloads request the last site.
     Spread,
     File,
@@ -74,7 +78,11 @@ impl Workload {
             command.args(["-c", CONCURRENT_CONNECTIONS, "-H", &format!("Host: {host}")]);
             command.args([
                 "-H",
-                if self == Workload::Close { "Connection: close" } else { "Connection: keep-alive" },
+                if matches!(self, Workload::Close | Workload::NatClose) {
+                    "Connection: close"
+                } else {
+                    "Connection: keep-alive"
+                },
             ]);
         }
         command.args(["--threads=1", &format!("--duration={seconds}s")]);
@@ -93,6 +101,7 @@ impl Workload {
             Workload::Https | Workload::Http2 | Workload::Spread => ("https", 443, PAGE_PATH),
             Workload::File => ("http", 80, FILE_PATH),
             Workload::HttpsFile => ("https", 443, FILE_PATH),
+            Workload::NatClose => ("http", NAT_PORT, PAGE_PATH),
             Workload::Tcp => ("http", TCP_PORT, PAGE_PATH),
             Workload::TcpFile => ("http", TCP_PORT, FILE_PATH),
         };
