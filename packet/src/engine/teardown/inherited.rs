@@ -27,7 +27,7 @@ use crate::drops::Reason;
 use crate::engine::context::FrameContext;
 use crate::engine::generated_frames::TcpSegmentHeader;
 use crate::engine::pipeline::Pipeline;
-use crate::flow::{FlowEntry, FlowId, Position, Segment, SegmentKind, State};
+use crate::flow::{FlowEntry, FlowId, FlowOrigin, Position, Segment, SegmentKind, State};
 use crate::lane::kernel::abi::{PROBE_SEQUENCE_MASK, PROBE_SEQUENCE_NUMBER};
 use crate::netlink::is_proxy_address;
 use crate::time::BootTime;
@@ -74,14 +74,17 @@ impl Pipeline {
         // ends by its timer, which the client's answer would restart.
         let is_early =
             self.connection_closer.inherited_flow_probes.rounds.is_some_and(ProbeRounds::has_next_round);
+        // The client's reset has the probe's sequence number, so it cannot end a closing flow whose SYN is known.
+        let accepts_reset = || self.flows.flow_table.origin(id) == FlowOrigin::UNKNOWN;
         let sees_answer = || {
             let index = states.active_service_index(flow.service());
             index.is_some_and(|index| {
                 cx.forwarding_tables.services()[usize::from(index)].mode.rewrites_addresses()
             })
         };
+        let can_end_closing_flow = || is_early && accepts_reset() || sees_answer();
         flow.marks().is_inherited()
-            && (flow.state() == State::Established || flow.state() == State::Closing && (is_early || sees_answer()))
+            && (flow.state() == State::Established || flow.state() == State::Closing && can_end_closing_flow())
             && states.service_vip_group(cx.forwarding_tables, flow.service()).is_some_and(is_owned)
             // A proxy counts its own connections.
             && states

@@ -164,6 +164,20 @@ fn dsr_connection_that_is_closing_at_the_takeover_is_probed() {
 }
 
 #[test]
+fn closing_dsr_connection_is_not_probed_by_the_node_that_has_seen_its_syn() {
+    let (mut first_owner, _, mut second_owner) = after_takeover(Mode::Dsr, 1);
+    for node in [&mut first_owner, &mut second_owner] {
+        node.set_lease(true, true);
+        send_from_client(node, 2000, FIN_ACK);
+    }
+    first_owner.set_lease(false, false);
+    full_sync(&second_owner, &mut first_owner, 2);
+    fail_over(&mut second_owner, &mut first_owner);
+    first_owner.engine.probe_inherited_flows(&[GROUP_ID], first_owner.now);
+    assert_eq!(run_for_ms(&mut first_owner, 11_000), []);
+}
+
+#[test]
 fn probes_are_paced_and_need_the_ownership() {
     let (_, _, mut node) = after_takeover(Mode::Nat, 5000);
     assert_eq!(run_for_ms(&mut node, 3100).len(), 1000);
