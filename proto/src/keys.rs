@@ -563,7 +563,8 @@ macro_rules! http_keys {
             paths: Vec<String>;
             /// Ignore case in paths
             ///
-            /// The paths in `paths`, `redirects` and `responses` match upper-case and lower-case ASCII letters alike.
+            /// The paths in `paths`, `redirects`, `responses` and `request_limits` match upper-case and lower-case
+            /// ASCII letters alike.
             paths_ignore_case: bool;
             /// TLS termination
             ///
@@ -806,6 +807,33 @@ macro_rules! http_keys {
             ///
             /// The limit is 100 networks.
             no_login_from: Vec<NetworkEntry>;
+            /// Request limits
+            ///
+            /// Rates for each client, such as `200 per 10s`, or `POST /login 10 per 1m` for a method or a path.
+            /// Further requests get status 429 until the client's window ends.
+            ///
+            /// A final `/*` matches all paths below, and every matching entry applies. A window lasts from 1s to
+            /// 24h. The limit is 8 entries.
+            request_limits: Vec<String>;
+            /// Concurrent requests per client
+            ///
+            /// How many requests one client can have in progress. Its further requests wait for up to `queue_ms`,
+            /// and then get status 429.
+            ///
+            /// WebSockets and event streams can take half of this number.
+            client_requests in 1..=10_000: Option<u32>;
+            /// Admit only trusted proxies
+            ///
+            /// Requests that do not come through a proxy of `forwarded_from` get status 403.
+            ///
+            /// All other rules still apply to the visitor's address.
+            forwarded_only: bool;
+            /// Drop abandoned requests
+            ///
+            /// The queue of `max_connections` drops a request when its client has left.
+            ///
+            /// A client that closes its sending side within 0.5 s after its request still gets the response.
+            drop_abandoned: bool;
         }
     };
 }

@@ -171,7 +171,7 @@ fn is_decodable(path: &str) -> bool {
 
 /// Returns whether a key other than `paths` has path patterns.
 pub fn has_own_path_rules(http: &Http) -> bool {
-    !http.responses.is_empty() || !http.redirects.is_empty()
+    !http.responses.is_empty() || !http.redirects.is_empty() || !http.request_limits.is_empty()
 }
 
 /// Returns whether `paths` has an entry that is not a prefix.

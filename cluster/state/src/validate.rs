@@ -5,6 +5,7 @@
 //! configurations. Stricter checks belong in the admin API.
 
 mod acme;
+mod client_limits;
 mod connections;
 mod health;
 mod pools;
@@ -166,6 +167,7 @@ pub fn validate(
         Validator::check_services,
         Validator::check_address_lists,
         Validator::check_http_services,
+        Validator::check_client_limits,
         Validator::check_tcp_services,
         Validator::check_automatic_certificates,
         Validator::check_affinities,

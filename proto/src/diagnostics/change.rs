@@ -25,6 +25,7 @@ fn describe_access_key_removal(key: &str) -> &'static str {
         "http.users" => "requests no longer need a password",
         "http.auth_url" => "requests are no longer authenticated",
         "http.client_ca" => "clients no longer need a certificate",
+        "http.forwarded_only" => "clients can connect without passing through a trusted proxy",
         "http.client_crl" => "revoked client certificates are accepted again",
         "http.haproxy" => "a custom rule that rejects requests is removed or changed",
         _ => "more clients are allowed",
@@ -106,6 +107,21 @@ catalogue! {
             { service: String, key: String, header: String }
             => "HAProxy variables are not expanded here, so the value is sent literally",
             "use a fixed value, or a custom line in http.haproxy";
+
+        /// The access rules of a service admit no client.
+        NobodyAdmitted "nobody_admitted" Warning [service] { service: String, reason: String, remedy: String }
+            => format!("the service admits nobody: {reason}"),
+            remedy.clone();
+
+        /// `allow` names a proxy of `forwarded_from`, although it applies to the visitors behind that proxy.
+        ProxyInAllow "proxy_in_allow" Warning [service] { service: String, network: String }
+            => "this entry admits no visitor behind the proxy, because allow applies to the visitor's own address",
+            "to admit only the proxies of forwarded_from, remove them from allow and set http.forwarded_only = true";
+
+        /// A service has `no_limit_from`, but no limit.
+        ExemptionWithoutLimit "exemption_without_limit" Warning [service] { service: String }
+            => "this key has no effect without client_rate, http.request_limits or http.client_requests",
+            "add a limit, or remove this key";
 
         /// A service has `users` but no TLS.
         PasswordsWithoutTls "passwords_without_tls" Warning [service] { service: String }

@@ -701,6 +701,13 @@ catalogue! {
                  invalid."),
             "The node's log names the invalid HAProxy line. Correct or remove that line.";
 
+        /// The access rules of a service admit no client.
+        ///
+        /// Correct `allow` or `deny`. To admit only a CDN, set `forwarded_only` instead of listing the CDN in `allow`.
+        ServiceAdmitsNobody "service_admits_nobody" Warning [service] { service: String, reason: String, remedy: String }
+            => format!("Service {service} admits nobody: {reason}."),
+            format!("Change the configuration: {remedy}.");
+
         /// The proxy is down on every reachable balancer.
         ///
         /// See the warning `proxy_failed` for the reason.

@@ -68,7 +68,7 @@ const KEYS_WITHOUT_PASSTHROUGH: &str = "\
     tls paths backend_path users auth_url match_headers cookie request_headers response_headers \
     max_body_bytes sorry_page response_ms client_ms backend_protocol backend_tls client_ca client_crl \
     haproxy tls_profile redirect_to redirects forwarded_from access_log sticky_by rewrite_redirects \
-    compression responses no_login_from";
+    compression responses no_login_from request_limits client_requests forwarded_only drop_abandoned";
 
 /// The settings of a service without an `http` table, which matches all hosts and paths.
 static DEFAULT_HTTP_SETTINGS: LazyLock<Http> = LazyLock::new(Http::default);

@@ -140,6 +140,12 @@ pub fn describe_access(service: &Service) -> Option<String> {
     }
     parts.extend(service.client_rate.map(|rate| format!("rate limit of {rate} a second per client")));
     if let Some(http) = &service.http {
+        if http.forwarded_only {
+            parts.push("only through trusted proxies".to_owned());
+        }
+        parts.extend(http.request_limits.iter().map(|entry| format!("request limit {entry}")));
+        let at_once = |most: u32| format!("{} at once per client", format_count(most as usize, "request"));
+        parts.extend(http.client_requests.map(at_once));
         if !http.users.is_empty() {
             parts.push(format!("basic authentication with {}", format_count(http.users.len(), "user")));
         }

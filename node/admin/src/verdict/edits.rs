@@ -27,9 +27,12 @@ pub(super) fn admission(service: &Service) -> impl PartialEq {
 /// Returns the limits and rules at which the proxy itself rejects a request.
 pub(super) fn limits(service: &Service) -> impl PartialEq {
     let Http { max_body_bytes, haproxy, users, auth_url, responses, no_login_from, .. } = http(service);
+    let Http { request_limits, client_requests, forwarded_only, .. } = http(service);
     (
         service.allow.clone(),
         service.client_rate,
+        (request_limits, client_requests, service.no_limit_from.clone()),
+        forwarded_only.then(|| http(service).forwarded_from),
         max_body_bytes,
         haproxy,
         users,

@@ -316,6 +316,7 @@ prop_compose! {
                 haproxy: vec!["a \"%[b]\" 'c' \\".to_owned()], backend_path: (port > 99).then(|| "/a'b".to_owned()),
                 match_headers: vec!["A: %'\\\"".to_owned()], max_body_bytes: Some(u64::from(port)), tls_passthrough: port > 99,
                 acme: port > 99, compression: port > 99, responses: vec!["/a 200 '\"".to_owned()], no_login_from: vec!["10.0.0.0/8".parse().unwrap()],
+                request_limits: vec!["/a' 1 per 1s".to_owned()], client_requests: Some(u32::from(port)), forwarded_only: port > 99, drop_abandoned: port > 99,
                 sorry_page: Some("<p>''' \\\"\"\"\n".to_owned()) }) }
     }
 }

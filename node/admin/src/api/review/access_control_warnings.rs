@@ -154,6 +154,7 @@ fn removed_settings(old: &Service, new: &Service) -> impl Iterator<Item = &'stat
             before.client_crl.is_some() && after.client_crl.is_none() && after.client_ca.is_some(),
             "http.client_crl",
         ),
+        (before.forwarded_only && !after.forwarded_only, "http.forwarded_only"),
         (changes_rejecting_lines(&before.haproxy, &after.haproxy), "http.haproxy"),
     ]
     .into_iter()

@@ -1,0 +1,88 @@
+//! Validates the keys that limit clients, and warns about a service that admits nobody.
+
+use komainu_proto::diagnostics::ChangeWarning;
+use komainu_proto::domain::{Http, Service};
+use komainu_proto::keys::FieldPath;
+
+use super::{Validator, quote_for_error_message};
+use crate::closed_service::{Closure, allowed_http_proxy};
+use crate::request_limit::RequestLimit;
+
+/// Maximum number of `request_limits` in one service. Each adds rules, and 12 bytes for every client.
+const MAX_REQUEST_LIMITS: usize = 8;
+/// Maximum length of an entry of `request_limits` in bytes.
+const MAX_REQUEST_LIMIT_LEN: usize = 1000;
+
+impl Validator<'_> {
+    pub(super) fn check_client_limits(&mut self) {
+        for (i, service) in self.document.services.iter().enumerate() {
+            if self.is_additional_vip_entry(i) {
+                continue;
+            }
+            let path: FieldPath = self.service_path(i);
+            if let Some(http) = &service.http {
+                self.check_request_limits(&path.key("http").key("request_limits"), &http.request_limits);
+                self.check_limit_prerequisites(&path.key("http"), http);
+            }
+            if !service.no_limit_from.is_empty() && !has_limit(service) {
+                let data = ChangeWarning::ExemptionWithoutLimit { service: service.name.clone() };
+                self.warn(path.key("no_limit_from"), "", data);
+            }
+            self.warn_if_closed(&path, service);
+        }
+    }
+
+    fn check_request_limits(&mut self, path: &FieldPath, entries: &[String]) {
+        if entries.len() > MAX_REQUEST_LIMITS {
+            let reason = format!("a service can have at most {MAX_REQUEST_LIMITS} request limits");
+            return self.reject(path, entries.len(), reason, "combine paths with /*");
+        }
+        for (i, entry) in entries.iter().enumerate() {
+            if entry.len() > MAX_REQUEST_LIMIT_LEN {
+                let reason = format!("an entry can have at most {MAX_REQUEST_LIMIT_LEN} bytes");
+                self.reject(&path.index(i), format!("{} bytes", entry.len()), reason, "shorten it");
+            } else if let Err(reason) = RequestLimit::parse(entry) {
+                let action = "write an entry such as \"200 per 10s\" or \"POST /login 10 per 1m\"";
+                self.reject(&path.index(i), quote_for_error_message(entry), reason, action);
+            }
+        }
+    }
+
+    fn check_limit_prerequisites(&mut self, path: &FieldPath, http: &Http) {
+        if http.forwarded_only && http.forwarded_from.is_empty() {
+            let reason = "without forwarded_from, the service would admit nobody";
+            let action = "list the networks of your CDN or proxy in forwarded_from, or remove this key";
+            self.reject(&path.key("forwarded_only"), true, reason, action);
+        }
+        if http.drop_abandoned && http.max_connections.is_none() {
+            let reason = "without max_connections, the service has no queue";
+            self.reject(&path.key("drop_abandoned"), true, reason, "add max_connections, or remove this key");
+        }
+    }
+
+    fn warn_if_closed(&mut self, path: &FieldPath, service: &Service) {
+        // A check of a file alone does not know the lists.
+        let names_list: bool = service
+            .network_keys()
+            .iter()
+            .any(|(_, entries)| entries.iter().any(|entry| entry.list_name().is_some()));
+        let lists = self.context.address_lists.clone().or_else(|| (!names_list).then(Default::default));
+        if let Some(closure) = lists.and_then(|lists| Closure::find(service, &lists)) {
+            let data = ChangeWarning::NobodyAdmitted {
+                service: service.name.clone(),
+                reason: closure.reason().to_owned(),
+                remedy: closure.remedy().to_owned(),
+            };
+            self.warn(path.key(closure.key()), "", data);
+        } else if let Some(entry) = allowed_http_proxy(service) {
+            let data =
+                ChangeWarning::ProxyInAllow { service: service.name.clone(), network: entry.to_string() };
+            self.warn(path.key("allow"), entry, data);
+        }
+    }
+}
+
+fn has_limit(service: &Service) -> bool {
+    let limits_requests = |http: &Http| !http.request_limits.is_empty() || http.client_requests.is_some();
+    service.client_rate.is_some() || service.http.as_ref().is_some_and(limits_requests)
+}
