@@ -58,7 +58,7 @@ impl FailureReason {
     pub fn description(self) -> &'static str {
         match self {
             FailureReason::Denied => "an access rule rejects the client",
-            FailureReason::RateLimited => "the client exceeds its rate limit",
+            FailureReason::RateLimited => "the client exceeds a limit",
             FailureReason::NoService => "no service has this host and path",
             FailureReason::BadRequest => "the request is invalid",
             FailureReason::ClientTls => "the TLS handshake with the client fails",

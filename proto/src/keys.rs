@@ -820,7 +820,7 @@ macro_rules! http_keys {
             /// How many requests one client can have in progress. Its further requests wait for up to `queue_ms`,
             /// and then get status 429.
             ///
-            /// WebSockets and event streams can take half of this number.
+            /// A client can also have this many WebSockets and event streams. A further one gets status 429 at once.
             client_requests in 1..=10_000: Option<u32>;
             /// Admit only trusted proxies
             ///

@@ -34,15 +34,15 @@ use super::quote::quote;
 use super::redirect::render_redirect;
 use super::routes::target_name;
 use super::servers::{self, BackendSectionFilePaths, HaproxyServers};
-use super::{blocked_clients, failure_log, passthrough, persistence, response_times, routes, stick_table};
+use super::{
+    abandoned_requests, blocked_clients, failure_log, limits, passthrough, persistence, response_times,
+    routes, stick_table,
+};
 
 /// Maximum number of file descriptors of a HAProxy process. A connection takes two, and about 40
 /// KiB with TLS. Without this limit HAProxy allocates memory for as many descriptors as the system
 /// allows, which may be a billion.
 const MAX_FILE_DESCRIPTORS: u32 = 65_536;
-/// The stick table for per-client rate limits. It has the same capacity as the data path's rate
-/// limiter. Each entry takes about 100 bytes.
-const RATE_LIMIT_STICK_TABLE: &str = "stick-table type ipv6 size 65536 expire 10s store gpc0,gpc0_rate(1s)";
 /// HTTP/2 flow control window in bytes. HAProxy's default of 64 KiB limits an upload to 1.3 MB/s at
 /// a round-trip time of 50 ms.
 const H2_WINDOW_BYTES: u32 = 1 << 20;
@@ -195,6 +195,7 @@ pub fn render(
             servers,
         );
     }
+    abandoned_requests::render_table(&mut out, model);
     tcp::render_services(&mut out, model, locations, servers);
     out
 }
@@ -294,30 +295,38 @@ fn rejected_client_conditions(
     blocks.map(blocked_clients::condition).into_iter().chain(denied).collect()
 }
 
-/// Writes the rules for blocks, `allow`, `deny` and `client_rate`.
-fn render_client_policy(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths) {
-    let (rule, forbidden, too_often) = match pool.proxy_settings.tls_passthrough {
-        true => ("tcp-request content", "reject", "reject"),
-        false => (
-            "http-request",
-            "deny deny_status 403",
-            "deny deny_status 429 content-type text/plain string \"too many requests\" hdr Retry-After 1",
-        ),
-    };
+/// Writes the rules for blocks, `allow`, `deny` and `client_rate` in a service with TLS passthrough.
+fn render_passthrough_client_policy(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths) {
+    let rule = "tcp-request content";
     for condition in rejected_client_conditions(out, pool, files, rule) {
-        let _ = writeln!(out, "  {rule} {forbidden} if {condition}");
+        let _ = writeln!(out, "  {rule} reject if {condition}");
     }
-    if let Some(rate) = pool.client_policy.rate_limit {
-        // Only accepted requests count towards the rate limit. A client that exceeds the limit is
-        // therefore still served at the allowed rate.
-        let _ = write!(
+    if pool.client_policy.rate_limit.is_some() {
+        let _ = writeln!(out, "  {}", limits::rules::connection_rate_table());
+        limits::rules::render_connection_rate(
             out,
-            "  {RATE_LIMIT_STICK_TABLE}\n  \
-             {rule} track-sc0 src,ipmask(32,64)\n  \
-             {rule} {too_often} if {{ sc_gpc0_rate(0) ge {rate} }}\n  \
-             {rule} sc-inc-gpc0(0)\n"
+            pool,
+            rule,
+            &quote(&limits::rules::table_name(&pool.name)),
         );
     }
+}
+
+/// Writes the rules for `forwarded_only`, blocks, `allow`, `deny` and the limits.
+fn render_client_policy(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths) {
+    let http = &pool.proxy_settings;
+    // The listener also trusts the proxies of its other services.
+    let proxy = "var(txn.proxy_address),ipmask(32,128)";
+    if http.forwarded_only && address_lists::render_acl(out, "via-own-proxy", proxy, &http.forwarded_from) {
+        *out += "  http-request deny deny_status 403 if !via-own-proxy\n";
+    }
+    for condition in rejected_client_conditions(out, pool, files, "http-request") {
+        let _ = writeln!(out, "  http-request deny deny_status 403 if {condition}");
+    }
+    let inherited: &str = files.inherited_windows.as_deref().unwrap_or_default();
+    limits::rules::render_request_limits(out, pool, inherited, |path| {
+        service_paths::guard_condition(path.ignoring_case(http.paths_ignore_case))
+    });
 }
 
 /// Opens the `backend` section of a service, with the settings that all modes share.
@@ -368,6 +377,7 @@ fn render_backend(
 ) {
     let http = &pool.proxy_settings;
     access::render_auth_sections(out, pool);
+    limits::rules::render_stream_table(out, pool);
     render_backend_section_start(out, pool);
     let _ = writeln!(out, "  timeout server {}ms", http.response_ms.unwrap_or(DEFAULT_RESPONSE_TIMEOUT_MS));
     if http.tls_passthrough {
@@ -375,7 +385,7 @@ fn render_backend(
         if let Some(maintenance) = &pool.maintenance {
             maintenance.render_tcp_rule(out);
         }
-        render_client_policy(out, pool, locations);
+        render_passthrough_client_policy(out, pool, locations);
         stick_table::render_stick_rules(out, pool, "tcp-request content", locations);
         return servers::render(out, pool, locations, servers);
     }
@@ -448,7 +458,8 @@ fn render_backend(
         maintenance.render_http_rule(out, locations.sorry_page.is_some());
     }
     identity::render_certificate_header_rule(out, http);
-    access::render_auth_rules(out, pool);
+    access::render_auth_rules(out, pool, locations);
+    limits::rules::render_stream_limit(out, pool);
     content::render_body_limit(out, http);
     path_redirects::render_rules(out, http);
     content::render_fixed_responses(out, http);
@@ -472,6 +483,7 @@ fn render_backend(
     }
     stick_table::render_stick_rules(out, pool, "http-request", locations);
     stick_table::render_rules_for_other_services(out, pool, &model.pools);
+    abandoned_requests::render_filter(out, pool);
     servers::render(out, pool, locations, servers);
 }
 

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
+use std::time::Instant;
 
 use komainu_diagnosis::failure::Failure;
 use komainu_proto::failure::FailureReason;
@@ -26,6 +27,8 @@ const LINE_PREFIX: char = '!';
 const PART_SEPARATOR: &str = "\"\"\"";
 /// The service name in the JSON of a request whose service has no access log.
 pub(super) const UNLOGGED_SERVICE: &str = "!";
+/// The value of `txn.rejected_by` for a request whose client has left. `ABANDONED` in `script.lua` must match.
+const ABANDONED: &str = "abandoned";
 /// The most failures of one kind that are kept between two readings.
 const MAX_FAILURES_PER_KIND: u8 = 32;
 /// The most characters that are kept of a request or an error text.
@@ -75,7 +78,7 @@ pub(super) fn log_format(name: &str, is_http: bool, access_log: Option<&str>) ->
     let json = access_log.unwrap_or_default();
     format!(
         "{LINE_PREFIX}%ts|{status}|%[fc_err]|%ci|%cp|{name}|%b|%s|%[fc_err_str]|%[ssl_fc_err_str]|%[bc_err_str]|\
-         %[ssl_bc_err_str]|%[var(txn.is_only_client)]{PART_SEPARATOR}{json}{PART_SEPARATOR}{request}"
+         %[ssl_bc_err_str]|%[var(txn.is_only_client)]|%[var(txn.rejected_by)]{PART_SEPARATOR}{json}{PART_SEPARATOR}{request}"
     )
 }
 
@@ -93,6 +96,13 @@ impl<'a> LogLine<'a> {
         let mut parts = line.strip_prefix(LINE_PREFIX)?.splitn(3, PART_SEPARATOR);
         let mut next = || parts.next().unwrap_or_default();
         Some(LogLine { fields: next(), json: next(), request: next() })
+    }
+
+    /// Returns the service, the client and the code of the limit, if a limit has rejected the request.
+    fn rejection_by_limit(self) -> Option<(&'a str, IpAddr, &'a str)> {
+        let field = |position: usize| self.fields.split('|').nth(position);
+        let code: &str = field(13).filter(|code| !["-", ABANDONED].contains(code))?;
+        Some((field(6)?.strip_prefix("service:")?, field(3)?.parse().ok()?, code))
     }
 
     /// Returns the entry for the access log, if the service has one. A failed handshake is no request.
@@ -139,6 +149,9 @@ impl FailureLog {
         if kind.starts_with("--|") && !kind.starts_with("--|5") {
             return true;
         }
+        if let Some((service, client, code)) = line.rejection_by_limit() {
+            self.response_times.client_usage.record_rejection(service, client, code, Instant::now());
+        }
         let kind = kind.bytes().fold(0_u64, |hash, byte| hash.wrapping_mul(131).wrapping_add(byte.into()));
         let (failures, counts) = &mut *lock(&self.unread);
         let count = counts.entry(kind).or_default();
@@ -179,10 +192,12 @@ fn parse(line: LogLine<'_>) -> Option<Failure> {
         backend_text,
         backend_tls,
         only_client,
+        ref rejected_by @ ..,
     ] = fields[..]
     else {
         return None;
     };
+    let (state, status) = if rejected_by == [ABANDONED] { ("CQ", "-1") } else { (state, status) };
     // HAProxy 2 logs a cancelled HTTP/2 stream as an aborted transfer, even if the response has not begun.
     let state = if state == "CD" && status == "-1" { "CH" } else { state };
     let (status, backend) =
@@ -204,6 +219,7 @@ fn parse(line: LogLine<'_>) -> Option<Failure> {
             ("SH", _) => "it closes the connection first",
             ("PH" | "PD", _) => "the response breaks the rules of HTTP",
             ("SD", 100..) => "the response is cut short",
+            (_, 429) if rejected_by == ["client_requests"] => "it has too many requests in progress",
             (_, 413) => "its body exceeds max_body_bytes",
             _ => "",
         };
@@ -293,6 +309,10 @@ mod tests {
                 Some("192.0.2.7:9 client_gave_up shop/be1 0 [] [GET a/]"),
             ),
             ("CD|200|0|192.0.2.7|9|v:80|service:shop|be1|Success|-|Success|-|-\"\"\"\"\"\"GET a/", None),
+            (
+                "PH|-1|0|192.0.2.7|9|v:80|service:shop|<NOSRV>|Success|-|-|-|-|abandoned\"\"\"\"\"\"GET a/",
+                Some("192.0.2.7:9 client_gave_up shop/ 0 [] [GET a/]"),
+            ),
             ("SC|503", None),
         ] {
             assert_eq!(summary(line).as_deref(), expected);

@@ -15,7 +15,7 @@ use super::model::{HaproxyConfigModel, Pool};
 use super::runtime_certificates::{self, CertificatesLoadedInHaproxy, ChallengeResponses, LoadedCertificate};
 use super::servers::BackendSectionFilePaths;
 use super::sni::{self, CandidateCertificate};
-use super::{certificate, passthrough, process, routes};
+use super::{certificate, limits, passthrough, process, routes};
 
 /// Certificates that HAProxy rejects, each with the reason.
 pub type RejectedCertificates = Vec<(Arc<Certificate>, String)>;
@@ -34,6 +34,8 @@ pub struct HaproxyAuxiliaryFiles {
     lua_script: Option<OwnedFd>,
     /// The list of blocked clients, if any service needs it.
     blocked_clients: Option<OwnedFd>,
+    /// The map of inherited windows, if any service needs it.
+    inherited_windows: Option<OwnedFd>,
     address_maps: BTreeMap<MapName, OwnedFd>,
     /// For each service: its sorry page, the CA certificates for its backends, its client ACL, its
     /// persistence map, and its map for the shared hash.
@@ -117,9 +119,12 @@ impl HaproxyAuxiliaryFiles {
         let listeners = listeners.collect::<io::Result<_>>().map_err(failed)?;
         let has_indirect_clients = model.pools.iter().any(|pool| pool.has_indirect_clients);
         let blocked_clients = has_indirect_clients.then_some(&model.blocked_clients);
+        let has_windows: bool = model.pools.iter().any(|pool| limits::has_windows(&pool.proxy_settings));
+        let inherited_windows = has_windows.then_some(&model.inherited_windows);
         Ok(HaproxyAuxiliaryFiles {
             blocked_clients: create_memfd_if_some("komainu-blocks", blocked_clients).map_err(failed)?,
             address_maps: create_address_maps(model).map_err(failed)?,
+            inherited_windows: create_memfd_if_some("komainu-windows", inherited_windows).map_err(failed)?,
             listener_files: listeners,
             certificate_list_file: process::create_in_memory_file("komainu-certificates", &listed.0)
                 .map_err(failed)?,
@@ -160,6 +165,7 @@ impl HaproxyAuxiliaryFiles {
             .chain([&self.certificate_list_file, &self.acme_challenge_map])
             .chain(&self.lua_script)
             .chain(&self.blocked_clients)
+            .chain(&self.inherited_windows)
             .chain(self.address_maps.values())
             .chain(pools)
     }
@@ -167,6 +173,11 @@ impl HaproxyAuxiliaryFiles {
     /// Returns the path of the list of blocked clients, if the process has one.
     pub(super) fn blocked_clients_path(&self) -> Option<String> {
         self.blocked_clients.as_ref().map(process::fd_path)
+    }
+
+    /// Returns the path of the map of inherited windows, if the process has one.
+    pub(super) fn inherited_windows_path(&self) -> Option<String> {
+        self.inherited_windows.as_ref().map(process::fd_path)
     }
 
     /// Returns the certificates that are served, each with its file.
@@ -222,6 +233,7 @@ impl HaproxyAuxiliaryFiles {
                 ca_certificates: path(authorities),
                 client_acl_map: path(clients),
                 blocked_clients: self.blocked_clients_path(),
+                inherited_windows: self.inherited_windows_path(),
                 persistence_map: path(persistent_clients),
                 shared_hash_map: path(shared_hash),
             },

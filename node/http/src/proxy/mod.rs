@@ -15,7 +15,9 @@
 //! | [`passthrough`] | Renders the rules for TLS passthrough. |
 //! | `persistence` | Renders the rules for sticky sessions. |
 //! | [`stick_table`] | Implements source IP persistence, and keeps it over reloads and failovers. |
-//! | `script.lua` | Rewrites paths in responses, and performs forward authentication. |
+//! | [`limits`] | Limits the requests of each client, and keeps the counts over reloads and failovers. |
+//! | `abandoned_requests` | Takes the requests of clients that have left out of the queue. |
+//! | `script.lua` | Rewrites paths in responses, performs forward authentication, and lets requests wait. |
 //! | [`files`] | Creates the files that the configuration refers to. |
 //! | [`check`] | Checks a configuration before the cluster accepts it, with the help of [`ca_validation`] and `hash_cost`. |
 //! | [`site_copy`] | Runs a short-lived process for the visit of one site. |
@@ -43,6 +45,7 @@
 //! in-memory files that only the process inherits, so no private key is written to disk
 //! unencrypted.
 
+mod abandoned_requests;
 mod address_list_updates;
 mod address_lists;
 mod blocked_clients;
@@ -59,6 +62,7 @@ pub mod files;
 mod hash_cost;
 mod hash_ring;
 mod launch;
+pub mod limits;
 mod maintenance;
 pub mod model;
 pub mod network;

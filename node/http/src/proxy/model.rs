@@ -30,6 +30,8 @@ pub struct HaproxyConfigModel {
     pub pools: Vec<Pool>,
     /// The list of blocked clients that a new HAProxy process loads. It is empty until a process starts.
     pub blocked_clients: String,
+    /// The map of the limits' open windows that a new HAProxy process loads. It is empty until a process starts.
+    pub inherited_windows: String,
     /// The maps of address lists that a new HAProxy process loads. Each is empty until a process starts.
     pub address_maps: AddressMaps,
 }
@@ -45,6 +47,8 @@ pub struct Listener {
     pub proxy_protocol_sources: BTreeSet<NetworkEntry>,
     /// Networks of HTTP proxies whose `X-Forwarded-*` headers are trusted.
     pub trusted_proxies: BTreeSet<NetworkEntry>,
+    /// Whether any service on this listener needs the address of the trusted proxy that has sent a request.
+    pub records_proxy_address: bool,
     /// Whether any service on this listener has an access log.
     pub access_log: bool,
     /// The TLS settings for hosts that are not in `tls_by_host`.
@@ -198,6 +202,8 @@ pub struct ClientPolicy {
     /// The per-client limit of requests per second. In mode `tcp`, it limits connections per
     /// second.
     pub rate_limit: Option<u32>,
+    /// The clients to which `client_rate`, `request_limits` and `client_requests` do not apply.
+    pub no_limit_from: Vec<NetworkEntry>,
 }
 
 /// Returns the VIP and port of each listener, in ascending order.
@@ -239,6 +245,7 @@ impl HaproxyConfigModel {
                 allowed_networks: service.allow.clone(),
                 denied_networks: service.deny.clone(),
                 rate_limit: service.client_rate,
+                no_limit_from: service.no_limit_from.clone(),
             };
             model.address_maps.extend(address_lists::maps_named_by(service));
             let mut own_tls = Vec::new();
@@ -257,17 +264,21 @@ impl HaproxyConfigModel {
                 listener.proxy_protocol_sources.extend(http.proxy_protocol_from.iter().cloned());
                 listener.trusted_proxies.extend(http.forwarded_from.iter().cloned());
                 listener.access_log |= http.access_log;
+                listener.records_proxy_address |= http.forwarded_only || http.drop_abandoned;
                 listener
                     .certificate_headers
                     .extend(http.client_certificate_header.iter().map(|name| name.to_ascii_lowercase()));
                 listener.variables_in_custom_lines.extend(custom_lines::generated_variables(&http.haproxy));
                 let is_confined_to_path = http.backend_path.as_ref().is_some_and(|path| path != "/");
-                let has_access_rules =
-                    !http.users.is_empty() || http.auth_url.is_some() || !http.haproxy.is_empty();
+                let has_access_rules = !http.users.is_empty()
+                    || http.auth_url.is_some()
+                    || !http.haproxy.is_empty()
+                    || http.forwarded_only
+                    || !http.request_limits.is_empty();
                 listener.restricts_access |=
                     is_confined_to_path || has_access_rules || clients != ClientPolicy::default();
                 let has_login = !http.users.is_empty() || http.auth_url.is_some();
-                if has_login || !service.allow.is_empty() || !service.deny.is_empty() {
+                if has_login || http.forwarded_only || !service.allow.is_empty() || !service.deny.is_empty() {
                     listener.protected_services.insert(service.internal_name().to_owned());
                 }
                 if own {
@@ -359,6 +370,8 @@ impl HaproxyConfigModel {
         self.pools.iter().any(|pool| {
             pool.proxy_settings.backend_path.is_some()
                 || pool.proxy_settings.auth_url.is_some()
+                || pool.proxy_settings.client_requests.is_some()
+                || pool.proxy_settings.drop_abandoned
                 || pool.shared_hash_map.is_some()
         })
     }

@@ -32,6 +32,8 @@ const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_PIPE_BYTES: usize = 1 << 20;
 /// Response times and floods of failures are read in batches, so that HAProxy need not wake the reader for each line.
 const PAUSE_IN_FLOOD: Duration = Duration::from_millis(10);
+/// What HAProxy 2 and 3 say when a request ends while a Lua action sleeps.
+const CANCELLED_LUA_ACTION: [&str; 2] = ["on expired timeout", "yield not allowed"];
 /// How much free memory glibc keeps at the end of a heap (mallopt(3)). The default is only four of HAProxy's
 /// buffers, so a busy proxy would return memory to the kernel and fault it in again for most requests.
 const KEPT_FREE_HEAP_BYTES: usize = 8 << 20;
@@ -254,6 +256,10 @@ fn read_log(
             if !failures.record(line) && stderr.buffer().is_empty() {
                 std::thread::sleep(PAUSE_IN_FLOOD);
             }
+            continue;
+        }
+        // HAProxy reports an error when a client cancels a request that waits for its turn.
+        if line.contains("'wait_for_turn': ") && CANCELLED_LUA_ACTION.iter().any(|text| line.contains(text)) {
             continue;
         }
         if failures.is_some_and(|log| !log.is_of_site_copy) {

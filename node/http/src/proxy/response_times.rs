@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use komainu_diagnosis::traffic::response_times::ResponseTimeHistogram;
 use komainu_proto::admin::RecentRequest;
@@ -16,6 +17,7 @@ use komainu_state::State;
 use komainu_state::time::unix_time_ms;
 use komainu_system::lock;
 
+use super::limits::usage::UsageLog;
 use super::recent_requests::{RecentRequests, describe_target};
 
 /// A service with more requests than this per second is sampled at about this rate.
@@ -59,6 +61,8 @@ pub struct ResponseTimeLog {
     totals: Mutex<ByBackend<ResponseTimeTotals>>,
     /// The latest requests of the sample.
     pub recent_requests: RecentRequests,
+    /// What the clients in the sample use, and who is being limited.
+    pub client_usage: UsageLog,
 }
 
 impl ResponseTimeLog {
@@ -78,10 +82,18 @@ impl ResponseTimeLog {
         let time_us: u64 = fields.next()?.parse().ok()?;
         let status: u32 = fields.next()?.parse().ok()?;
         let [client, method, host, target] = [(); 4].map(|()| fields.next().unwrap_or_default());
+        let client: IpAddr = client.parse::<IpAddr>().ok()?.to_canonical();
+        self.client_usage.record_request(
+            service,
+            client,
+            Duration::from_micros(time_us),
+            weight as u32,
+            Instant::now(),
+        );
         self.recent_requests.add(RecentRequest {
             at_unix_ms: unix_time_ms(),
             service: service.to_owned(),
-            client: client.parse::<IpAddr>().ok()?.to_canonical().to_string(),
+            client: client.to_string(),
             method: method.to_owned(),
             path: describe_target(host, target),
             status,
@@ -111,6 +123,7 @@ impl ResponseTimeLog {
             known.extend(backends.chain([""]).map(|backend| (service.config.internal_name(), backend)));
         }
         self.recent_requests.retain_services(|service| known.contains(&(service, "")));
+        self.client_usage.retain_services(|service| known.contains(&(service, "")));
         lock(&self.totals).retain(|(service, backend), _| known.contains(&(service, backend)));
         std::mem::take(&mut *lock(&self.unread))
     }

@@ -120,3 +120,112 @@ core.register_converters("client_hash", function(address)
   local mixed = (sum ~ sum >> 32) * 0xff51afd7ed558ccd
   return ((mixed ~ mixed >> 32) * 0xc4ceb9fe1a85ec53) >> 32
 end)
+
+local function now_ms()
+  local now = core.now()
+  return now.sec * 1000 + now.usec // 1000
+end
+
+-- The value of `txn.rejected_by` for a request whose client has left. `ABANDONED` in failure_log.rs must match.
+local ABANDONED = "abandoned"
+-- The most requests that wait for their turn in one thread: of one client, and of all clients.
+local MAX_WAITING_PER_CLIENT, MAX_WAITING = 256, 4096
+-- The waiting requests. The count begins again every second, because an aborted request cannot take itself off it.
+local census = {}
+
+-- Waits until the client holds fewer than `most` requests besides its streams, and then withdraws the rejection that
+-- the rule has prepared. HAProxy cannot wake an action, so this one polls at random times.
+core.register_action("wait_for_turn", { "http-req" }, function(txn, all_table, stream_table, most, timeout_ms)
+  local client, started, counted_in = txn:get_var("txn.client_key"), now_ms(), nil
+  -- HAProxy converts an IPv4 address to a key of the table, but not its text.
+  if not client:find(":") then client = "::ffff:" .. client end
+  local has_turn, waited = false, 0
+  while not has_turn and waited < tonumber(timeout_ms) do
+    local second = core.now().sec
+    if census.second ~= second then census = { second = second, all = 0 } end
+    if counted_in ~= census then
+      if (census[client] or 0) >= MAX_WAITING_PER_CLIENT or census.all >= MAX_WAITING then break end
+      counted_in, census[client], census.all = census, (census[client] or 0) + 1, census.all + 1
+    end
+    -- A cancelled request does not return from the sleep.
+    txn:set_var("txn.rejected_by", ABANDONED)
+    -- This gives at most about 1000 polls per second for one client, and 8000 for all.
+    core.msleep(math.random(math.max(20, 2 * census[client], census.all // 4)))
+    local held = (txn.c:table_conn_cur(client, all_table) or 0) - (txn.c:table_conn_cur(client, stream_table) or 0)
+    has_turn, waited = held < tonumber(most), now_ms() - started
+  end
+  if counted_in then counted_in[client], counted_in.all = counted_in[client] - 1, counted_in.all - 1 end
+  if not has_turn then
+    txn:set_var("txn.rejected_by", "client_requests")
+    return
+  end
+  txn:unset_var("txn.rejected_by")
+  -- The wait says nothing about the speed of the backend.
+  local timing = txn:get_var("txn.timing")
+  if timing then txn:set_var("txn.timing", timing + waited * 1000) end
+end, 4)
+
+-- The filter for `drop_abandoned`, which abandoned_requests.rs describes. Only a filter runs while its request is
+-- queued, and it does so by delaying the end of the request.
+local Queue = { id = "queue", flags = filter.FLT_CFG_FL_HTX }
+Queue.__index = Queue
+-- The limits in ms of the time between two checks of a request. A long queue is checked less often.
+local MIN_QUEUE_PAUSE, MAX_QUEUE_PAUSE = 20, 1000
+-- The daemon watches the connections once a request has been queued for this many ms.
+local NOTICEABLE_QUEUE_TIME = 200
+
+core.register_filter("queue", Queue, function(instance, args)
+  -- All services pass the same arguments.
+  Queue.stick_table, Queue.variable = args[1], args[2]
+  Queue.half_close_ms, Queue.lifetime_ms = tonumber(args[3]), tonumber(args[4])
+  return instance
+end)
+
+function Queue:new()
+  return setmetatable({}, Queue)
+end
+
+function Queue:http_headers(txn, message)
+  -- The filter stays out of tunnels, such as WebSockets.
+  if message:is_resp() or txn.f:req_hdr("upgrade") then return end
+  self.admitted = now_ms()
+  filter.register_data_filter(self, message.channel)
+end
+
+-- Without this method, HAProxy holds the body back.
+function Queue:http_payload() end
+
+-- Returns how many ms after the end of its request the client has closed its connection, or nil.
+function Queue:time_until_close(txn, message)
+  -- HAProxy itself notices the end of an HTTP/2 connection, and of one that has ended with the request.
+  if not message.channel:may_recv() then return now_ms() - self.completed end
+  -- Behind the frontend for TLS passthrough, the connection has no address of its own.
+  local address = txn.f:fc_src() or txn:get_var("txn.proxy_address") or txn.f:src()
+  local port = txn.f:fc_src_port() or txn.f:src_port()
+  local closed = address and port and txn.c:table_gpt0(address .. ":" .. port, self.stick_table)
+  if not closed or closed == 0 then return nil end
+  local time = (closed - txn:get_var("txn.admitted_ms") - (self.completed - self.admitted)) & 0xffffffff
+  -- An earlier time belongs to a close before the request had been admitted, or to a former user of the port.
+  return time < 0x80000000 and time or nil
+end
+
+function Queue:http_end(txn, message)
+  if message:is_resp() then return filter.CONTINUE end
+  -- A filter cannot cancel its timer, and HAProxy 3 loops on a timer that expires after the filter has finished.
+  filter.wake_time(self.lifetime_ms)
+  if txn.f:bc_dst() then return filter.CONTINUE end
+  self.completed = self.completed or now_ms()
+  local time = self:time_until_close(txn, message)
+  if time and time < self.half_close_ms then return filter.CONTINUE end
+  if time then
+    txn:set_var("txn.rejected_by", ABANDONED)
+    return filter.ERROR
+  end
+  local pause = NOTICEABLE_QUEUE_TIME
+  if now_ms() - self.completed >= NOTICEABLE_QUEUE_TIME then
+    txn:set_var(self.variable, os.time())
+    pause = math.max(MIN_QUEUE_PAUSE, math.min(txn.f:queue(txn.f:be_name()) // 2, MAX_QUEUE_PAUSE))
+  end
+  filter.wake_time(pause)
+  return filter.WAIT
+end

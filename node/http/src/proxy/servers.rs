@@ -211,6 +211,8 @@ pub struct BackendSectionFilePaths {
     pub client_acl_map: Option<String>,
     /// The list of blocked clients, which all services share.
     pub blocked_clients: Option<String>,
+    /// The map of the windows that limits have begun in other processes, which all services share.
+    pub inherited_windows: Option<String>,
     /// The initial client-to-server map for source IP persistence. HAProxy loads it at startup.
     pub persistence_map: Option<String>,
     /// The data path's Maglev table, if the service uses it.

@@ -127,6 +127,10 @@ fn open_to_visits(service: &Service, keeps_auth_url: bool) -> Service {
         match_headers: Vec::new(),
         sticky_by: None,
         access_log: false,
+        request_limits: Vec::new(),
+        client_requests: None,
+        forwarded_only: false,
+        drop_abandoned: false,
         retries: Some(0),
         ..http
     };

@@ -6,6 +6,7 @@
 
 mod departed_clients;
 mod frontends;
+mod held_requests;
 mod process_limit;
 mod sessions;
 
@@ -26,6 +27,7 @@ pub use self::sessions::ProxySession;
 use self::sessions::SessionFilter;
 use super::connection_usage::{self, ProxyUsage};
 use super::failure_log::FailureLog;
+use super::limits::store::WindowStore;
 use super::response_times::ResponseTimeLog;
 use super::runtime_api::RuntimeApiSession;
 use super::servers::backend_of_server;
@@ -51,6 +53,7 @@ pub struct ProxyStatistics {
     /// polled. Take it before `process_registry`.
     replaced_processes: Mutex<Vec<ReplacedProcess>>,
     stick_table_store: Arc<PersistenceStore>,
+    limit_windows: Arc<WindowStore>,
     failure_log: Arc<FailureLog>,
 }
 
@@ -292,6 +295,11 @@ impl ProxyStatistics {
     /// Returns the daemon's copy of the stick tables, which survives HAProxy reloads and restarts.
     pub fn stick_table_store(&self) -> &Arc<PersistenceStore> {
         &self.stick_table_store
+    }
+
+    /// Returns the daemon's copy of the windows in which limits count requests.
+    pub fn limit_windows(&self) -> &Arc<WindowStore> {
+        &self.limit_windows
     }
 
     /// Returns the failures that the HAProxy processes have logged.

@@ -44,9 +44,11 @@ use self::lifecycle::{Lifecycle, ListedProxies};
 use self::node_drain::NodeDrain;
 use self::reload::StartingProxy;
 use self::session_closer::SessionCloser;
+use super::abandoned_requests::{self, ClosedConnections};
 use super::address_list_updates::AddressMapsInHaproxy;
 use super::address_lists::{self, AddressMaps};
 use super::files::RejectedCertificates;
+use super::limits::sync::WindowSync;
 use super::maintenance::{self, AclsByPool};
 use super::model::{HaproxyConfigModel, listener_addresses};
 use super::network::LocalProxyRouteManager;
@@ -157,6 +159,8 @@ struct SupervisorThread {
     haproxy_start_count: u64,
     session_closer: SessionCloser,
     stick_tables: StickTableSync,
+    limit_windows: WindowSync,
+    closed_connections: ClosedConnections,
     client_blocks: ClientBlocks,
     node_drain: NodeDrain,
 }
@@ -240,6 +244,8 @@ impl ProxySupervisor {
             last_error: shared_error.clone(),
             crashes: crash_log.clone(),
             stick_tables: StickTableSync::new(counted.clone()),
+            limit_windows: WindowSync::new(counted.limit_windows().clone()),
+            closed_connections: ClosedConnections::default(),
             statistics: counted,
             configuration_warnings: unserved.clone(),
             rejected_certificates: RejectedCertificates::new(),
@@ -409,8 +415,13 @@ impl SupervisorThread {
         }
         self.session_closer.close_due_sessions(&self.statistics, state);
         self.stick_tables.pull_from_peers(state, self.node, &self.cluster, &self.runtime);
+        self.limit_windows.pull_from_peers(state, self.node, &self.cluster, &self.runtime);
         if let Some(running) = self.lifecycle.running().filter(|running| running.is_responsive()) {
             self.stick_tables.sync_with_process(&running.runtime_api_socket, running.servers.loaded());
+            self.limit_windows.sync_with_process(&running.runtime_api_socket);
+            if running.config_model.as_deref().is_some_and(abandoned_requests::is_enabled) {
+                self.closed_connections.report(&running.runtime_api_socket, &running.bind_addresses);
+            }
         }
         self.report_proxy_status(state);
     }

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 use komainu_packet::transfer::Amount;
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType};
@@ -11,6 +12,8 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_INFO: u16 = 2;
 /// All states except `TIME_WAIT` (6) and `LISTEN` (10).
 const CONNECTED_STATES: u32 = !(1 << 6 | 1 << 10);
+const STATE_ESTABLISHED: u8 = 1;
+const STATE_CLOSE_WAIT: u8 = 8;
 /// The size of `struct nlmsghdr`.
 const HEADER_LEN: usize = 16;
 /// The size of the header and of `struct inet_diag_req_v2`.
@@ -33,22 +36,49 @@ pub struct SocketTraffic {
     pub to_peer: Amount,
 }
 
+/// When the other end of a connection was last active.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SocketActivity {
+    /// The address on this machine.
+    pub local: SocketAddr,
+    /// The address of the other end.
+    pub peer: SocketAddr,
+    /// Whether the other end has sent its FIN.
+    pub is_closed_by_peer: bool,
+    /// The time since it last sent data.
+    pub since_last_data: Duration,
+    /// The time since it last sent anything, which includes its FIN.
+    pub since_last_segment: Duration,
+}
+
 /// Returns the connections in the calling thread's network namespace. This function blocks.
 ///
 /// # Errors
 /// Fails if the kernel lacks the module `tcp_diag`.
 pub fn list() -> io::Result<Vec<SocketTraffic>> {
+    dump_all(CONNECTED_STATES, parse_traffic)
+}
+
+/// Returns the connections that this end has not closed. This function blocks.
+///
+/// # Errors
+/// Fails if the kernel lacks the module `tcp_diag`.
+pub fn list_activity() -> io::Result<Vec<SocketActivity>> {
+    dump_all(1 << STATE_ESTABLISHED | 1 << STATE_CLOSE_WAIT, parse_activity)
+}
+
+fn dump_all<T>(states: u32, parse: fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
     let mut connections = Vec::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
-        dump(family as u8, &mut connections)?;
+        dump(&dump_request(family as u8, states), |body| connections.extend(parse(body)))?;
     }
     Ok(connections)
 }
 
-fn dump(family: u8, connections: &mut Vec<SocketTraffic>) -> io::Result<()> {
+fn dump(request: &[u8], mut on_socket: impl FnMut(&[u8])) -> io::Result<()> {
     let protocol = SockProtocol::NetlinkSockDiag;
     let netlink = socket::socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-    socket::send(netlink.as_raw_fd(), &dump_request(family), MsgFlags::empty())?;
+    socket::send(netlink.as_raw_fd(), request, MsgFlags::empty())?;
     let mut buffer = vec![0; BUFFER_LEN];
     loop {
         let len = socket::recv(netlink.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
@@ -56,7 +86,7 @@ fn dump(family: u8, connections: &mut Vec<SocketTraffic>) -> io::Result<()> {
         while !rest.is_empty() {
             let (kind, body) = take_message(&mut rest).ok_or(io::ErrorKind::InvalidData)?;
             if kind == SOCK_DIAG_BY_FAMILY {
-                connections.extend(parse_socket(body));
+                on_socket(body);
                 continue;
             }
             // Both the end of the dump and an error begin with the negated error number.
@@ -68,14 +98,14 @@ fn dump(family: u8, connections: &mut Vec<SocketTraffic>) -> io::Result<()> {
     }
 }
 
-fn dump_request(family: u8) -> Vec<u8> {
+fn dump_request(family: u8, states: u32) -> Vec<u8> {
     let mut request = Vec::with_capacity(REQUEST_LEN);
     request.extend((REQUEST_LEN as u32).to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request.extend(((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
     request.resize(HEADER_LEN, 0);
     request.extend([family, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_INFO - 1), 0]);
-    request.extend(CONNECTED_STATES.to_ne_bytes());
+    request.extend(states.to_ne_bytes());
     request.resize(REQUEST_LEN, 0);
     request
 }
@@ -88,7 +118,8 @@ fn take_message<'a>(rest: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
     Some(message)
 }
 
-fn parse_socket(body: &[u8]) -> Option<SocketTraffic> {
+/// Returns the local address of a socket, that of its peer, and its `struct tcp_info`.
+fn parse_socket(body: &[u8]) -> Option<(SocketAddr, SocketAddr, &[u8])> {
     let endpoint = |port_at: usize, address_at: usize| {
         let address = match i32::from(*body.first()?) {
             libc::AF_INET => IpAddr::from(field::<4>(body, address_at)?),
@@ -97,13 +128,32 @@ fn parse_socket(body: &[u8]) -> Option<SocketTraffic> {
         Some(SocketAddr::new(address, u16::from_be_bytes(field(body, port_at)?)))
     };
     let info = find_attribute(body.get(SOCKET_MESSAGE_LEN..)?, INET_DIAG_INFO)?;
+    Some((endpoint(4, 8)?, endpoint(6, 24)?, info))
+}
+
+fn parse_activity(body: &[u8]) -> Option<SocketActivity> {
+    let (local, peer, info) = parse_socket(body)?;
+    let time = |at: usize| Some(Duration::from_millis(u32::from_ne_bytes(field(info, at)?).into()));
+    let is_closed_by_peer: bool = *body.get(1)? == STATE_CLOSE_WAIT;
+    // These are `last_data_recv` and `last_ack_recv`.
+    Some(SocketActivity {
+        local,
+        peer,
+        is_closed_by_peer,
+        since_last_data: time(52)?,
+        since_last_segment: time(56)?,
+    })
+}
+
+fn parse_traffic(body: &[u8]) -> Option<SocketTraffic> {
+    let (local, peer, info) = parse_socket(body)?;
     let amount = |bytes_at: usize, segments_at: usize| {
         let bytes = u64::from_ne_bytes(field(info, bytes_at)?);
         Some(Amount { bytes, segments: u32::from_ne_bytes(field(info, segments_at)?).into() })
     };
     Some(SocketTraffic {
-        local: endpoint(4, 8)?,
-        peer: endpoint(6, 24)?,
+        local,
+        peer,
         // These are `bytes_received` and `data_segs_in` of `struct tcp_info`.
         from_peer: amount(128, 152)?,
         // These are `bytes_acked` and `data_segs_out`.

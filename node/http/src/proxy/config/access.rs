@@ -5,17 +5,15 @@ use std::fmt::Write as _;
 use komainu_proto::domain::Http;
 
 use crate::proxy::address_lists::render_acl;
+use crate::proxy::limits;
 use crate::proxy::model::Pool;
 use crate::proxy::quote::quote;
+use crate::proxy::servers::BackendSectionFilePaths;
 
 /// Maximum number of cached logins. A cached login needs no password hashing.
 const MAX_CACHED_LOGINS: u32 = 65_536;
 /// How long a login stays in the cache.
 const LOGIN_CACHE_TIME: &str = "10m";
-/// Maximum number of clients in the stick table that counts failed logins.
-const MAX_TRACKED_CLIENTS: u32 = 65_536;
-/// Maximum number of failed logins per minute from one client.
-const MAX_CLIENT_AUTH_FAILS_PER_MINUTE: u32 = 10;
 /// Maximum number of failed logins per second from all clients together. Verifying a password
 /// blocks a HAProxy thread for up to 65 ms (`cluster/state/src/validate/logins.rs`). This delays
 /// other sites too.
@@ -34,7 +32,6 @@ pub fn render_auth_sections(out: &mut String, pool: &Pool) {
     }
     for (table, definition) in [
         ("logins", format!("binary len 32 size {MAX_CACHED_LOGINS} expire {LOGIN_CACHE_TIME} store gpt0")),
-        ("failures", format!("ipv6 size {MAX_TRACKED_CLIENTS} expire 1m store gpc0,gpc0_rate(1m)")),
         ("all-failures", "integer size 1 expire 10s store gpc0,gpc0_rate(1s)".to_owned()),
     ] {
         let _ =
@@ -43,12 +40,12 @@ pub fn render_auth_sections(out: &mut String, pool: &Pool) {
 }
 
 /// Writes the rules that reject unauthenticated requests.
-pub fn render_auth_rules(out: &mut String, pool: &Pool) {
+pub fn render_auth_rules(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths) {
     let has_exceptions: bool = render_acl(out, "needs-no-login", "src", &pool.proxy_settings.no_login_from);
     let needs_login: &str = if has_exceptions { " !needs-no-login" } else { "" };
     let if_login = if needs_login.is_empty() { String::new() } else { format!(" if{needs_login}") };
     if !pool.proxy_settings.users.is_empty() {
-        render_basic_auth(out, &pool.name, (needs_login, &if_login));
+        render_basic_auth(out, pool, files, (needs_login, &if_login));
     }
     if let Some(url) = &pool.proxy_settings.auth_url {
         // HAProxy resolves the name only through DNS, which does not know `localhost`.
@@ -77,32 +74,39 @@ pub fn render_auth_cookie_rule(out: &mut String, http: &Http) {
 }
 
 /// `needs_login` continues a condition, and `if_login` is a whole one. Both are empty if all clients must log in.
-fn render_basic_auth(out: &mut String, name: &str, (needs_login, if_login): (&str, &str)) {
+fn render_basic_auth(
+    out: &mut String,
+    pool: &Pool,
+    files: &BackendSectionFilePaths,
+    (needs_login, if_login): (&str, &str),
+) {
+    let name: &str = &pool.name;
     let table = |kind: &str| format!("{kind}:{name}");
     let cached = quote(&format!("var(txn.login),table_gpt0({})", table("logins")));
-    let failed = quote(&format!("src,ipmask(32,64),table_gpc0_rate({})", table("failures")));
     let all_failed = quote(&format!("int(1),table_gpc0_rate({})", table("all-failures")));
     let password_matches = quote(&format!("http_auth({})", table("users")));
-    let (logins, failures, all) =
-        (quote(&table("logins")), quote(&table("failures")), quote(&table("all-failures")));
-    let too_many =
-        "return status 429 content-type text/plain string \"too many wrong passwords\" hdr Retry-After";
+    let logins: String = quote(&table("logins"));
+    let all: String = quote(&table("all-failures"));
     let _ = write!(
         out,
         "  http-request set-var(txn.login) req.hdr(authorization,1),sha2(256) if {{ req.hdr(authorization) -m found }}{needs_login}\n  \
          acl is-in var(txn.user) -m found\n  \
          acl tries var(txn.login) -m found\n  \
-         http-request set-var(txn.user) http_auth_user if tries {{ {cached} eq 1 }}\n  \
-         http-request {too_many} 60 if tries !is-in {{ {failed} ge {MAX_CLIENT_AUTH_FAILS_PER_MINUTE} }}\n  \
-         http-request {too_many} 1 if tries !is-in {{ {all_failed} ge {MAX_TOTAL_AUTH_FAILS_PER_SECOND} }}\n  \
+         http-request set-var(txn.user) http_auth_user if tries {{ {cached} eq 1 }}\n"
+    );
+    let inherited: &str = files.inherited_windows.as_deref().unwrap_or_default();
+    let count_failure: String = limits::rules::render_lock_out(out, pool, inherited, " if tries !is-in");
+    let _ = write!(
+        out,
+        "  http-request deny deny_status 429 content-type text/plain string \"too many wrong passwords\" hdr Retry-After 1 \
+         if tries !is-in {{ {all_failed} ge {MAX_TOTAL_AUTH_FAILS_PER_SECOND} }}\n  \
          http-request set-var(txn.new) bool(1) if tries !is-in {{ {password_matches} }}\n  \
          acl is-new var(txn.new) -m found\n  \
          http-request set-var(txn.user) http_auth_user if is-new\n  \
          http-request track-sc1 var(txn.login) table {logins} if is-new\n  \
          http-request sc-set-gpt0(1) 1 if is-new\n  \
-         http-request track-sc1 src,ipmask(32,64) table {failures} if tries !is-in\n  \
          http-request track-sc2 int(1) table {all} if tries !is-in\n  \
-         http-request sc-inc-gpc0(1) if tries !is-in\n  \
+         http-request {count_failure} if tries !is-in\n  \
          http-request sc-inc-gpc0(2) if tries !is-in\n  \
          http-request auth realm {} if !is-in{needs_login}\n  \
          http-request del-header Authorization{if_login}\n  \

@@ -42,6 +42,9 @@ pub fn render_client_address_rules(out: &mut String, listener: &Listener, condit
         "  http-request set-var(txn.trusted) bool(1){}",
         if_all(&[condition, "is-trusted-proxy"])
     );
+    if listener.records_proxy_address {
+        *out += "  http-request set-var(txn.proxy_address) src if via-trusted-proxy\n";
+    }
     // HAProxy does not split at commas within quotes. With an unclosed quote a client could merge
     // its own entry with the one that the trusted proxy appends.
     *out += "  http-request return status 400 content-type text/plain string \"invalid X-Forwarded-For header\" \

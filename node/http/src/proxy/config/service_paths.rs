@@ -13,6 +13,7 @@ use komainu_proto::domain::Http;
 use komainu_state::fixed_response::FixedResponse;
 use komainu_state::paths::{PathMatch, PathPattern, canonical_path};
 use komainu_state::redirect::PathRedirect;
+use komainu_state::request_limit::RequestLimit;
 
 use crate::proxy::quote::quote;
 use crate::proxy::routes::{REJECT_AMBIGUOUS_PATH, render_odd_path_acl};
@@ -45,7 +46,8 @@ fn patterns(http: &Http) -> Vec<PathPattern<'_>> {
         http.responses.iter().filter_map(|entry| Some(FixedResponse::parse(entry).ok()?.pattern()));
     let redirects =
         http.redirects.iter().filter_map(|entry| Some(PathRedirect::parse(entry).ok()?.pattern()));
-    responses.chain(redirects).filter(|pattern| needs_normal_path(*pattern)).collect()
+    let limits = http.request_limits.iter().filter_map(|entry| RequestLimit::parse(entry).ok()?.path);
+    responses.chain(redirects).chain(limits).filter(|pattern| needs_normal_path(*pattern)).collect()
 }
 
 /// Returns whether a pattern is compared with the normalised path instead of the original one.

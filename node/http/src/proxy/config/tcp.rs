@@ -11,9 +11,10 @@ use komainu_proto::http::{DEFAULT_QUEUE_TIMEOUT_MS, DEFAULT_RETRIES};
 
 use super::tls::ignored_verify_errors;
 use super::{
-    CONNECT_TIMEOUT_MS, HaproxyConfigPaths, RATE_LIMIT_STICK_TABLE, connect_timeout_ms,
-    rejected_client_conditions, render_backend_section_start,
+    CONNECT_TIMEOUT_MS, HaproxyConfigPaths, connect_timeout_ms, rejected_client_conditions,
+    render_backend_section_start,
 };
+use crate::proxy::limits::rules;
 use crate::proxy::model::{HaproxyConfigModel, Pool, RouteTarget};
 use crate::proxy::quote::quote;
 use crate::proxy::routes::target_name;
@@ -103,17 +104,7 @@ fn render_client_policy(out: &mut String, pool: &Pool, files: &BackendSectionFil
     for condition in rejected_client_conditions(out, pool, files, rule) {
         let _ = writeln!(out, "  {rule} reject if {condition}");
     }
-    if let Some(rate) = pool.client_policy.rate_limit {
-        // Only accepted connections count, so a client that exceeds the limit is still served at
-        // the allowed rate.
-        let _ = write!(
-            out,
-            "  {rule} track-sc0 src,ipmask(32,64) table {}\n  \
-             {rule} reject if {{ sc_gpc0_rate(0) ge {rate} }}\n  \
-             {rule} sc-inc-gpc0(0)\n",
-            rate_limit_stick_table_name(pool)
-        );
-    }
+    rules::render_connection_rate(out, pool, rule, &rate_limit_stick_table_name(pool));
 }
 
 fn rate_limit_stick_table_name(pool: &Pool) -> String {
@@ -131,7 +122,12 @@ fn render_log(out: &mut String, pool: &Pool) {
 fn render_backend(out: &mut String, pool: &Pool, files: &BackendSectionFilePaths, servers: &HaproxyServers) {
     if pool.client_policy.rate_limit.is_some() {
         // The frontends of all VIPs of the service share this table.
-        let _ = writeln!(out, "backend {}\n  {RATE_LIMIT_STICK_TABLE}", rate_limit_stick_table_name(pool));
+        let _ = writeln!(
+            out,
+            "backend {}\n  {}",
+            rate_limit_stick_table_name(pool),
+            rules::connection_rate_table()
+        );
     }
     render_backend_section_start(out, pool);
     if let Some(idle_ms) = pool.tcp_idle_ms {

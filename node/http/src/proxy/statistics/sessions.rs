@@ -26,6 +26,7 @@ struct HaproxySession<'a> {
     source: &'a str,
     /// Whether the backend has not accepted the connection yet.
     is_connecting: bool,
+    age: Duration,
 }
 
 impl HaproxySession<'_> {
@@ -38,7 +39,8 @@ impl HaproxySession<'_> {
         // An old process may know a backend that has moved by a name such as `be1:3fa2`.
         let server = word("srv=")?.split(':').next()?;
         let source = word("src=").unwrap_or_default();
-        Some(HaproxySession { id, service: word("be=service:")?, server, source, is_connecting })
+        let age: Duration = parse_age(word("age=").unwrap_or_default());
+        Some(HaproxySession { id, service: word("be=service:")?, server, source, is_connecting, age })
     }
 
     fn client(&self) -> Option<SocketAddr> {
@@ -70,13 +72,12 @@ pub struct ProxySession {
 impl ProxySession {
     fn parse(line: &str) -> Option<ProxySession> {
         let session = HaproxySession::parse(line)?;
-        let word = |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name));
         Some(ProxySession {
             client: session.client()?,
             service: session.service.to_owned(),
             backend: (session.server != QUEUED_SESSION_SERVER_NAME).then(|| session.server.to_owned()),
             is_connecting: session.is_connecting,
-            age: parse_age(word("age=").unwrap_or_default()),
+            age: session.age,
         })
     }
 }
@@ -100,6 +101,8 @@ pub(super) enum SessionFilter {
     Established(Vec<ServiceAndBackendName>),
     /// The sessions of these clients with these servers.
     Clients(Vec<ServiceAndBackendName>, HashSet<SocketAddr>),
+    /// The sessions of these servers that have at least this age.
+    Old(Vec<ServiceAndBackendName>, Duration),
 }
 
 impl SessionFilter {
@@ -107,6 +110,7 @@ impl SessionFilter {
         match self {
             SessionFilter::All(servers) => session.uses_any_server(servers),
             SessionFilter::Established(servers) => session.uses_any_server(servers) && !session.is_connecting,
+            SessionFilter::Old(servers, age) => session.uses_any_server(servers) && session.age >= *age,
             SessionFilter::Clients(servers, clients) => {
                 session.uses_any_server(servers)
                     && session.client().is_some_and(|client| clients.contains(&client))
@@ -151,6 +155,13 @@ impl ProxyStatistics {
     /// because HAProxy retries them on another backend.
     pub(in crate::proxy) fn close_established_sessions(&self, servers: &[ServiceAndBackendName]) {
         let filter = SessionFilter::Established(servers.to_vec());
+        self.close_sessions_in_newest_process(&filter);
+        self.close_sessions_in_old_processes(&filter);
+    }
+
+    /// Closes the sessions of `servers` that have at least the given age, in all HAProxy processes.
+    pub(in crate::proxy) fn close_old_sessions(&self, servers: Vec<ServiceAndBackendName>, age: Duration) {
+        let filter = SessionFilter::Old(servers, age);
         self.close_sessions_in_newest_process(&filter);
         self.close_sessions_in_old_processes(&filter);
     }
@@ -219,13 +230,15 @@ impl ProxyStatistics {
 fn shutdown_commands(socket: &Path, filter: &SessionFilter) -> io::Result<Vec<String>> {
     let servers = match filter {
         SessionFilter::All(servers) => return Ok(servers.iter().map(shutdown_command).collect()),
-        SessionFilter::Established(servers) | SessionFilter::Clients(servers, _) => servers,
+        SessionFilter::Established(servers)
+        | SessionFilter::Clients(servers, _)
+        | SessionFilter::Old(servers, _) => servers,
     };
     let list = runtime_api::query(socket, "show sess")?;
     let sessions = list.lines().filter_map(HaproxySession::parse).filter(|s| s.uses_any_server(servers));
     let (due, spared): (Vec<_>, Vec<_>) = sessions.partition(|session| filter.matches(session));
     // HAProxy searches all sessions for each ID, so prefer the command for a whole server.
-    Ok(match spared.is_empty() {
+    Ok(match spared.is_empty() && !matches!(filter, SessionFilter::Old(..)) {
         true => servers.iter().map(shutdown_command).collect(),
         false => due.iter().map(|session| format!("shutdown session {}", session.id)).collect(),
     })
@@ -265,7 +278,8 @@ mod tests {
                     service: "shop",
                     server: "be1",
                     source: "192.0.2.1:1",
-                    is_connecting
+                    is_connecting,
+                    age: session.age
                 }
             );
             assert!(session.uses_any_server(&server("be1")) && !session.uses_any_server(&server("be")));

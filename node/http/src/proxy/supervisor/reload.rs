@@ -148,7 +148,9 @@ impl SupervisorThread {
         }
         if let Some(running) = self.responsive_process() {
             self.stick_tables.read_all_tables(&running.runtime_api_socket);
+            self.limit_windows.read_tables(&running.runtime_api_socket);
         }
+        effective.inherited_windows = self.limit_windows.render_map();
         for pool in &mut effective.pools {
             pool.maintenance = desired.maintenance.get(&pool.name).cloned();
             if let Some(persistence) = &mut pool.persistence {
@@ -236,8 +238,10 @@ impl SupervisorThread {
             // Save the persistence entries now, because the new process needs them.
             self.stick_tables.read_all_tables(&running.runtime_api_socket);
             self.write_client_maps(running);
+            self.limit_windows.read_tables(&running.runtime_api_socket);
         }
         self.stick_tables.queue_entries_for_new_process(&model, &pools);
+        self.limit_windows.follow_new_process(&model, files.inherited_windows_path());
         if let Some(path) = files.blocked_clients_path() {
             let list = BlockListInHaproxy::new(path, blocked_networks);
             self.client_blocks.lists.insert(process.child.id(), list);

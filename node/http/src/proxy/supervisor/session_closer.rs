@@ -7,12 +7,16 @@ use std::time::{Duration, Instant};
 use komainu_proto::domain::{AdminState, Mode, Scheduler};
 use komainu_state::{AllowedTraffic, BackendState, ServiceState, State};
 
+use crate::proxy::abandoned_requests::MAX_REQUEST_AGE;
 use crate::proxy::config::CONNECT_TIMEOUT_MS;
 use crate::proxy::statistics::{ProxyStatistics, ServiceAndBackendName};
 
 /// Interval between searches for sessions that old HAProxy processes have opened to unusable
 /// backends.
 const STALE_SESSION_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between searches for sessions that have reached [`MAX_REQUEST_AGE`].
+const OLD_SESSION_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The backends whose sessions must be closed.
 #[derive(Debug, Default)]
@@ -23,6 +27,7 @@ pub(super) struct SessionCloser {
     /// The backends whose established sessions must be closed immediately.
     backends_to_disconnect_now: Vec<ServiceAndBackendName>,
     last_stale_session_scan_at: Option<Instant>,
+    last_old_session_scan_at: Option<Instant>,
 }
 
 impl SessionCloser {
@@ -90,6 +95,24 @@ impl SessionCloser {
             self.last_stale_session_scan_at = Some(now);
             close_sessions_to_unusable_backends(processes, state);
         }
+        if now >= *self.last_old_session_scan_at.get_or_insert(now) + OLD_SESSION_SCAN_INTERVAL {
+            self.last_old_session_scan_at = Some(now);
+            close_old_sessions(processes, state);
+        }
+    }
+}
+
+/// Closes the sessions that would outlast the filter of `drop_abandoned`.
+fn close_old_sessions(processes: &ProxyStatistics, state: &State) {
+    let mut servers: Vec<ServiceAndBackendName> = Vec::new();
+    for service in
+        state.services.iter().filter(|s| s.config.http.as_ref().is_some_and(|http| http.drop_abandoned))
+    {
+        let names = service.configured_backends().map(|backend| backend.config.internal_name().to_owned());
+        servers.extend(names.map(|backend| (service.config.internal_name().to_owned(), backend)));
+    }
+    if !servers.is_empty() {
+        processes.close_old_sessions(servers, MAX_REQUEST_AGE);
     }
 }
 
