@@ -2,7 +2,7 @@
 
 use komainu_proto::admin::{
     BlockedClient, ClientBlockListRequest, ClientBlockRequest, ClientRequest, ClientResetResponse,
-    ClientShowResponse,
+    ClientShowResponse, ClientUsageRequest,
 };
 use komainu_system::saturating_millis;
 use komainu_view::json;
@@ -12,6 +12,7 @@ use komainu_view::render::time::format_duration;
 
 use super::CliError;
 use super::args::ClientCommand;
+use super::client_usage::list_usage;
 use super::connect::Client;
 use super::failures::failures_table;
 use super::output::Output;
@@ -26,6 +27,9 @@ pub(super) async fn run(client: &Client, output: &Output, command: ClientCommand
                 )
                 .await?;
             output.print_json_or_text(&json::to_api_json(&response), || format_client(&response))
+        }
+        ClientCommand::Usage { service, limit } => {
+            list_usage(client, output, ClientUsageRequest { service, limit: Some(limit) }).await
         }
         ClientCommand::Reset { address } => {
             let response = client

@@ -44,6 +44,7 @@ pub mod backend;
 mod backend_trial;
 pub mod backup;
 pub mod certificate;
+mod client_usage;
 mod clients;
 pub mod cluster;
 pub mod complete;

@@ -122,6 +122,7 @@ impl metrics::MetricsSource for NodeStatus {
                 counters,
                 http_counters: http,
                 response_times: balancer.proxy_statistics.response_times().totals(),
+                limited_requests: balancer.proxy_statistics.response_times().client_usage.limited_requests(),
                 installed_log_index: balancer.data_path.installed_tables_log_index(),
                 forwarding_tables_rejected: balancer
                     .table_install_status()

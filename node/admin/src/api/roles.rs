@@ -29,6 +29,7 @@ pub fn minimum_role(call: &str) -> UserRole {
         | "CertificateList"
         | "SigningRequestList"
         | "ClientShow"
+        | "ClientUsage"
         | "ClientBlockList"
         | "AddressListList"
         | "AddressListGet"

@@ -24,6 +24,7 @@ pub(super) fn add_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     );
     add_backend_metrics(s, into);
     into.push(response_time_histogram(s));
+    add_limited_requests(s, into);
     let in_use: Vec<_> =
         state.certificates.iter().filter(|c| !c.stands_in && !coverage::is_unused(state, c)).collect();
     let orders = || state.orders.iter().filter(|order| !order.is_automatic || !order.hosts.is_empty());
@@ -115,6 +116,21 @@ fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let times =
         of_http().map(|(labels, counts, _)| (labels.clone(), counts.mean_response_ms as f64 / 1000.0));
     add_family(time.with_unit(Unit::Seconds), times, into);
+}
+
+fn add_limited_requests(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    let definition = MetricDefinition::counter(
+        "komainu_http_limited_requests",
+        &["service"],
+        "Requests that this node's proxy has rejected with status 429, because their client has exceeded a limit.",
+    );
+    let services = s.cluster_view.state.per_vip_states_by_service().map(|vips| &vips[0].config);
+    let counts = services.filter_map(|service| {
+        let count: Option<u64> = s.data_path.as_ref()?.limited_requests.get(service.internal_name()).copied();
+        let count: u64 = count.or((service.mode == Mode::Http).then_some(0))?;
+        Some((vec![service.name.clone()], count as f64))
+    });
+    add_family(definition, counts, into);
 }
 
 fn response_time_histogram(s: &MetricsSnapshot) -> MetricFamily {

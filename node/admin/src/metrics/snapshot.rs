@@ -71,6 +71,8 @@ pub struct DataPathSnapshot {
     pub http_counters: Vec<BackendStatisticsEntry>,
     /// The response times of the backends in mode `http`.
     pub response_times: ByBackend<ResponseTimeTotals>,
+    /// The requests that the limits of the proxy have rejected, by the internal name of the service.
+    pub limited_requests: BTreeMap<String, u64>,
     /// The Raft log index of the installed forwarding tables.
     pub installed_log_index: u64,
     /// Whether the data path rejected the latest forwarding tables.

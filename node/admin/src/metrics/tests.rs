@@ -230,6 +230,7 @@ fn snapshot_with_all_metrics() -> MetricsSnapshot {
             interfaces: ["eth0", "eth1"].map(fake_interface).to_vec(),
             counters,
             http_counters: http,
+            limited_requests: [("web".to_owned(), 3)].into(),
             response_times: [(
                 ("web".to_owned(), "be1".to_owned()),
                 ResponseTimeTotals { counts: [2; 14], sum_us: 1_500_000 },

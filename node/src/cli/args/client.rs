@@ -14,6 +14,14 @@ pub enum ClientCommand {
         /// IP address of the client
         address: IpAddr,
     },
+    /// List the busiest and the limited clients of each site
+    Usage {
+        /// Show only this service
+        service: Option<String>,
+        /// Most clients of each service, from 1 to 100
+        #[arg(long, default_value_t = 10, value_name = "COUNT")]
+        limit: u32,
+    },
     /// Remove a client's persistence, so that its next connections are balanced again
     Reset {
         /// IP address of the client

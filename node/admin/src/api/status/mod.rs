@@ -9,6 +9,7 @@
 //! | [`report`], `history` | Check the requests for the history, and connect it with the daemon. |
 
 pub mod backend_machines;
+pub(crate) mod client_usage;
 mod colocated_balancers;
 pub(crate) mod cutover;
 mod drains;

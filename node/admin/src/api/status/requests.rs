@@ -3,6 +3,7 @@
 use komainu_diagnosis::traffic::has_http_responses;
 use komainu_proto::admin::{RecentRequest, RequestsRequest, RequestsResponse};
 use komainu_proto::cluster::{node_answer::Answer, node_query::Query};
+use komainu_proto::domain::Service;
 use komainu_proto::network::Network;
 use komainu_runtime::balancer::Balancer;
 use komainu_state::State;
@@ -31,23 +32,10 @@ impl<'a> Filter<'a> {
             let action = format!("use a value from 1 to {MAX_LIMIT}");
             return Err(errors::invalid_argument("limit", limit, "the number is out of range", &action));
         }
-        let internal_name = |name: &String| {
-            let known = state.per_vip_states_by_service().map(|vips| vips[0].config.name.as_str());
-            let config =
-                &state.service_named(name).ok_or_else(|| errors::not_found("service", name, known))?.config;
-            if !has_http_responses(config) {
-                let action = "list its connections with `komainu flows`";
-                return Err(errors::invalid_argument(
-                    "service",
-                    name,
-                    "the proxy does not read its requests",
-                    action,
-                ));
-            }
-            Ok(config.internal_name())
-        };
+        let site: Option<&Service> =
+            request.service.as_ref().map(|name| site_named(state, name)).transpose()?;
         Ok(Filter {
-            service: request.service.as_ref().map(internal_name).transpose()?,
+            service: site.map(Service::internal_name),
             client: parse_client_filter(request.client.as_deref())?,
             limit: limit as usize,
         })
@@ -62,6 +50,22 @@ impl<'a> Filter<'a> {
         requests.sort_by_key(|request| request.at_unix_ms);
         requests.drain(..requests.len().saturating_sub(self.limit));
     }
+}
+
+/// Returns the service with this name, if the proxy reads its requests.
+pub(super) fn site_named<'a>(state: &'a State, name: &str) -> Result<&'a Service, Status> {
+    let known = state.per_vip_states_by_service().map(|vips| vips[0].config.name.as_str());
+    let config = &state.service_named(name).ok_or_else(|| errors::not_found("service", name, known))?.config;
+    if !has_http_responses(config) {
+        let action = "list its connections with `komainu flows`";
+        return Err(errors::invalid_argument(
+            "service",
+            name,
+            "the proxy does not read its requests",
+            action,
+        ));
+    }
+    Ok(config)
 }
 
 /// Returns this node's requests.

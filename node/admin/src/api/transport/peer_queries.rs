@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
+use std::time::Instant;
 
 use bytes::Bytes;
 use komainu_cluster::{ClusterView, PeerQueryHandler};
@@ -30,7 +31,7 @@ use crate::api::context::Context;
 use crate::api::downgrade;
 use crate::api::query::MAX_FLOWS;
 use crate::api::review::{backend_certificates, check_trial, separate_subnets};
-use crate::api::status::{failures, proxy_sessions, requests};
+use crate::api::status::{client_usage, failures, proxy_sessions, requests};
 use crate::api::status::{node, report, warnings};
 use crate::api::{support, visit};
 
@@ -149,6 +150,11 @@ pub fn answer_query(context: &Context, query: Query) -> Answer {
             .map_or_else(|error| refuse(error.message()), Answer::Failures),
         (Query::Requests(request), Some(balancer)) => requests::of_balancer(balancer, &request)
             .map_or_else(|error| refuse(error.message()), Answer::Requests),
+        (Query::ClientUsage(request), Some(balancer)) => client_usage::of_balancer(balancer, &request)
+            .map_or_else(|error| refuse(error.message()), Answer::ClientUsage),
+        (Query::LimitWindows(known), Some(balancer)) => {
+            Answer::LimitWindows(balancer.proxy_statistics.limit_windows().share(known, Instant::now()))
+        }
         (Query::ProxySessions(query), Some(balancer)) => proxy_sessions::of_balancer(balancer, &query)
             .map_or_else(|error| refuse(&format!("the proxy does not respond: {error}")), Answer::Flows),
         (Query::Flows(FlowsQuery { service, backend, limit, client }), Some(balancer)) => {

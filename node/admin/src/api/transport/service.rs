@@ -392,6 +392,13 @@ impl Admin for AdminService {
         self.propose_change(change, &caller).await
     }
 
+    async fn client_usage(
+        &self,
+        request: Request<komainu_proto::admin::ClientUsageRequest>,
+    ) -> Result<Response<komainu_proto::admin::ClientUsageResponse>, Status> {
+        Ok(Response::new(crate::api::status::client_usage::list(&self.context, request.into_inner()).await?))
+    }
+
     async fn client_block_list(
         &self,
         _: Request<ClientBlockListRequest>,
