@@ -67,6 +67,7 @@ mod owner_hook;
 mod package;
 mod pair;
 mod port_ranges;
+mod protection;
 mod protocol_checks;
 mod proxy;
 mod proxy_access;
