@@ -162,6 +162,11 @@ TXT
         ;;
         recipes) cat <<'TXT'
 unshare|util-linux|runs each server in its own namespaces
+location|location|exports the networks of a country
+/usr/share/libloc-location/location.db|libloc-database|the countries of the networks
+fail2ban-client|fail2ban|blocks the clients that it finds in the access log
+/lib/systemd/systemd-journald|systemd|stores that log
+/usr/lib/python3/dist-packages/systemd|python3-systemd|lets fail2ban read the journal
 TXT
         ;;
         haproxy-3.0) cat <<'TXT'
@@ -374,7 +379,8 @@ if [ -n "$missing" ]; then
             bind9) units="$units named.service" ;;
             pdns-server) units="$units pdns.service" ;;
             xrdp) units="$units xrdp.service xrdp-sesman.service" ;;
-            haproxy | keepalived | conntrackd | prometheus | gdnsd | glewlwyd | slapd | winbind) units="$units $package.service" ;;
+            location) units="$units location-update.service location-update.timer" ;;
+            haproxy | keepalived | conntrackd | prometheus | gdnsd | glewlwyd | slapd | winbind | fail2ban) units="$units $package.service" ;;
         esac
     done
     if [ -n "$units" ] && [ -d /run/systemd/system ]; then

@@ -7,6 +7,7 @@ const EXAMPLE_NODE_TOML: &str = include_str!("../../deploy/examples/node.toml");
 const NETWORKS_EXAMPLE: &str = include_str!("../../deploy/examples/networks.toml");
 const WITNESS_EXAMPLE: &str = include_str!("../../deploy/examples/witness.toml");
 const EXAMPLE_SERVICES_TOML: &str = include_str!("../../deploy/examples/services.toml");
+const PUBLIC_SITE_EXAMPLE: &str = include_str!("../../deploy/examples/public-site.toml");
 const SYSTEMD_UNIT: &str = include_str!("../../deploy/komainu.service");
 
 #[test]
@@ -29,7 +30,7 @@ fn example_node_files_are_valid() {
 #[test]
 fn example_configuration_is_valid() {
     use komainu_state::{ValidationContext, validate};
-    for text in [EXAMPLE_SERVICES_TOML, include_str!("../../deploy/examples/dmz.toml")] {
+    for text in [EXAMPLE_SERVICES_TOML, PUBLIC_SITE_EXAMPLE, include_str!("../../deploy/examples/dmz.toml")] {
         let document = document::parse("services.toml", text).unwrap().document;
         validate(&document, &ValidationContext::default()).unwrap();
     }

@@ -26,15 +26,20 @@ pub(super) const SERVER_START_TIMEOUT: Duration = Duration::from_secs(180);
 const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn repository_path(path: &str) -> PathBuf {
+pub(super) fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
 /// Returns the code blocks of the section whose heading starts with `heading`, in page order.
 pub(super) fn code_blocks(heading: &str) -> Vec<String> {
-    let page = fs::read_to_string(repository_path("docs/recipes.md")).unwrap();
+    code_blocks_in("docs/recipes.md", heading)
+}
+
+/// Like [`code_blocks`], for the page at `path`.
+pub(super) fn code_blocks_in(path: &str, heading: &str) -> Vec<String> {
+    let page = fs::read_to_string(repository_path(path)).unwrap();
     let section = page.trim_start_matches("# ").split("\n## ").find(|section| section.starts_with(heading));
-    let section = section.unwrap_or_else(|| panic!("docs/recipes.md has no section {heading:?}"));
+    let section = section.unwrap_or_else(|| panic!("{path} has no section {heading:?}"));
     let blocks = section.split("```").skip(1).step_by(2);
     blocks.map(|block| block.split_once('\n').unwrap().1.to_owned()).collect()
 }
