@@ -10,6 +10,8 @@ const PAGES = {
   requests: "/requests",
   template: "/edit/service?template=https",
   client: "/client?address=192.0.2.1",
+  clients: "/client",
+  "address-list": "/address-list",
   service: "/service?service=shop",
   server: "/server?service=talk&backend=be1",
   machine: "/machine?address=192.0.2.11",

@@ -39,6 +39,10 @@ pub(super) enum Action {
     UnblockClient { address: String },
     /// Removes the persistence entries of a client.
     ResetClient { address: String },
+    /// Creates or replaces an address list. [`crate::uploads`] holds its networks until then.
+    LoadAddressList { list: String, upload_id: String },
+    /// Removes an address list.
+    RemoveAddressList { list: String },
     /// Sets a backend's weight.
     SetWeight { service: String, backend: String, weight: u32 },
     /// Adds a backend. Without a name, it is named after its address.
@@ -147,6 +151,8 @@ impl Action {
             })),
             "unblock" => Ok(Action::UnblockClient { address: text("address")? }),
             "reset-client" => Ok(Action::ResetClient { address: text("address")? }),
+            "load-list" => Ok(Action::LoadAddressList { list: text("list")?, upload_id: text("upload")? }),
+            "remove-list" => Ok(Action::RemoveAddressList { list: text("list")? }),
             "enable" => set(AdminState::Enabled, None),
             "disable" => set(AdminState::Disabled, None),
             "weight" => Ok(Action::SetWeight {
@@ -244,7 +250,10 @@ impl Action {
             Action::AddBackend { service, .. } | Action::RemoveBackend { service, .. } => {
                 format!("/service?{}", encode_query(&[("service", service)]))
             }
-            Action::BlockClient(_) | Action::UnblockClient { .. } => "/client".to_owned(),
+            Action::BlockClient(_)
+            | Action::UnblockClient { .. }
+            | Action::LoadAddressList { .. }
+            | Action::RemoveAddressList { .. } => "/client".to_owned(),
             Action::ResetClient { address } => format!("/client?{}", encode_query(&[("address", address)])),
             Action::SetNodeDrained { node, .. } => format!("/node?{}", encode_query(&[("name", node)])),
             Action::RestoreRevision { .. }

@@ -9,10 +9,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use komainu_proto::admin::{
-    AlertRemoveRequest, ApplyRequest, BackendAddRequest, BackendRemoveRequest, BackendSetAdminRequest,
-    BackendSetWeightRequest, CertificateOrderRequest, CertificateRemoveRequest, ClientRequest,
-    ConfirmRequest, ConflictDiscardRequest, ConflictRestoreRequest, NodeDrainRequest, RestoreRequest,
-    RollbackRequest, SwitchoverRequest, UserRemoveRequest, UserSetRequest,
+    AddressListChangeRequest, AddressListDeleteRequest, AlertRemoveRequest, ApplyRequest, BackendAddRequest,
+    BackendRemoveRequest, BackendSetAdminRequest, BackendSetWeightRequest, CertificateOrderRequest,
+    CertificateRemoveRequest, ClientRequest, ConfirmRequest, ConflictDiscardRequest, ConflictRestoreRequest,
+    NodeDrainRequest, RestoreRequest, RollbackRequest, SwitchoverRequest, UserRemoveRequest, UserSetRequest,
 };
 use komainu_proto::domain::{self, AdminState, UserRole};
 use tonic::Status;
@@ -236,6 +236,21 @@ impl Action {
                 let response = call!(site, visitor, client_reset, ClientRequest { address }).await?;
                 let services = komainu_view::render::format_count(response.entries.len() as u64, "service");
                 return Ok(format!("The client starts afresh in {services}. {}", response.notes.join(" ")));
+            }
+            Action::LoadAddressList { list, upload_id } => {
+                // The preview has shown every objection, and the request names the contents that it replaces.
+                let previewed = site.uploaded_list(visitor, &list, &upload_id)?;
+                let request = AddressListChangeRequest { dry_run: false, force: true, ..previewed };
+                let change = call!(site, visitor, address_list_load, request).await?;
+                site.list_uploads.remove(&upload_id);
+                let result = if change.changed { "saved" } else { "unchanged" };
+                return Ok(format!("The address list {list} is {result}."));
+            }
+            Action::RemoveAddressList { list } => {
+                let text = format!("The address list {list} is removed.");
+                let request = AddressListDeleteRequest { name: list, dry_run: false };
+                call!(site, visitor, address_list_delete, request).await?;
+                return Ok(text);
             }
             Action::SetWeight { service, backend, weight } => {
                 let request = BackendSetWeightRequest { service, backend, weight };

@@ -325,7 +325,7 @@ pub(super) fn file_or_pasted_text<'f>(
     files: &'f FormFiles,
     field: &str,
 ) -> Result<&'f [u8], Status> {
-    let file = files.get(&format!("{field}_file")).map_or(&[][..], Vec::as_slice);
+    let file = files.get(&format!("{field}_file")).map_or(&[][..], |file| &file.content);
     match (file, fields.get(field)) {
         // A new file replaces the text that the form has kept from a failed upload.
         ([_, ..], _) if fields.has(&format!("{field}_is_kept")) => Ok(file),

@@ -1,4 +1,5 @@
-//! The page that follows one client address. Without an address, it lists the blocked clients.
+//! The page that follows one client address. Without an address, it lists the blocked clients and the
+//! address lists.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use axum::extract::State;
 use axum::response::Response;
 use komainu_proto::admin::{ClientBlockListRequest, ClientFailure, ClientRequest, ClientShowResponse};
 
+use crate::address_lists::AddressListsTable;
 use crate::api::call;
 use crate::console_state::ConsoleState;
 use crate::form::FormFields;
@@ -27,6 +29,7 @@ struct ClientPage {
     requests: Option<RequestsTable>,
     /// The number of connections to the proxy that belong to no service at the moment.
     proxy_connections: u64,
+    address_lists: Option<AddressListsTable>,
 }
 
 pub(super) async fn show_page(
@@ -61,6 +64,10 @@ pub(super) async fn show_page(
         false => Some(RequestsTable::read(&site, &visitor, "", &address, MAX_EMBEDDED_REQUESTS).await),
     };
     let requests: Option<RequestsTable> = requests.filter(|table| !table.is_empty());
+    let address_lists: Option<AddressListsTable> = match address.is_empty() {
+        true => Some(AddressListsTable::read(&site, &visitor).await?),
+        false => None,
+    };
     let layout = site.page_layout(&visitor, "client").await;
     Ok(page::render_html_response(&ClientPage {
         layout,
@@ -70,5 +77,6 @@ pub(super) async fn show_page(
         failures,
         requests,
         proxy_connections,
+        address_lists,
     }))
 }

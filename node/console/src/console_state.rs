@@ -3,8 +3,10 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use komainu_admin::api::certificates::ValidatedCertificate;
 use komainu_admin::shared_console::sessions::Sessions;
 use komainu_config::NodeConfig;
+use komainu_proto::admin::AddressListChangeRequest;
 
 use crate::api::ApiClient;
 use crate::applied_forms::AppliedForms;
@@ -24,7 +26,8 @@ pub(super) struct ConsoleState {
     pub(super) waiting_logins: Mutex<Vec<IpAddr>>,
     pub(super) live_traffic: LiveTrafficCache,
     pub(super) visits: Visits,
-    pub(super) certificate_uploads: Uploads,
+    pub(super) certificate_uploads: Uploads<ValidatedCertificate>,
+    pub(super) list_uploads: Uploads<AddressListChangeRequest>,
     /// Allows one password check or backup encryption at a time, because each needs much memory.
     pub(super) password_hashing_permit: tokio::sync::Semaphore,
     /// Limits the number of large forms in memory.

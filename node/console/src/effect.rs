@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use komainu_admin::api::{backend_machines, errors};
 use komainu_proto::admin::{
-    ApplyRequest, ChangeResponse, GroupStatus, RestoreRequest, ServiceStatus, StatusResponse,
+    AddressListDeleteRequest, ApplyRequest, ChangeResponse, GroupStatus, RestoreRequest, ServiceStatus,
+    ShutOutClient, StatusResponse,
 };
 use komainu_proto::domain::{AdminState, Mode, Role};
 use komainu_proto::error_details;
@@ -35,6 +36,8 @@ pub(super) struct ActionEffect {
     pub(super) diff: Vec<String>,
     /// Warnings that the user should read before performing the action.
     pub(super) warnings: Vec<String>,
+    /// The current clients that a service would no longer admit.
+    pub(super) shut_out: Vec<ShutOutClient>,
     /// The label of the button that performs the action.
     pub(super) button: &'static str,
     /// Whether the action closes open connections.
@@ -75,6 +78,17 @@ impl ActionEffect {
                 ActionEffect::for_unblock(&site.api.replicated_state(), address)?
             }
             Action::ResetClient { address } => ActionEffect::for_client_reset(address)?,
+            Action::LoadAddressList { list, upload_id } => {
+                let request = site.uploaded_list(visitor, list, upload_id)?;
+                ActionEffect::for_list_load(list, call!(site, visitor, address_list_load, request).await?)
+            }
+            Action::RemoveAddressList { list } => {
+                let request = AddressListDeleteRequest { name: list.clone(), dry_run: true };
+                ActionEffect::for_list_removal(
+                    list,
+                    call!(site, visitor, address_list_delete, request).await?,
+                )
+            }
             Action::SetMaintenance(request) => {
                 ActionEffect::for_maintenance(find::service_by_name(status, &request.service)?, request)?
             }
@@ -463,6 +477,7 @@ impl ConsoleState {
     }
 }
 
+mod address_lists;
 mod clients;
 mod deployment;
 mod maintenance;

@@ -18,8 +18,15 @@ pub(super) const MAX_EDITOR_TEXT_BYTES: usize = 2 << 20;
 #[derive(Clone, Debug, Default)]
 pub(super) struct FormFields(pub(super) HashMap<String, String>);
 
-/// The files of a form, by field name. A field without a chosen file has no bytes.
-pub(super) type FormFiles = HashMap<String, Vec<u8>>;
+/// The files of a form, by field name. A field without a chosen file has neither a name nor content.
+pub(super) type FormFiles = HashMap<String, FormFile>;
+
+#[derive(Debug)]
+pub(super) struct FormFile {
+    /// The name of the file on the user's computer.
+    pub(super) name: String,
+    pub(super) content: Vec<u8>,
+}
 
 impl FormFields {
     /// Returns a field without surrounding white space, or an empty string if it is missing.

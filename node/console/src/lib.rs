@@ -15,6 +15,7 @@
 //! | [`page`], [`page_layout`], [`form`], [`auto_refresh`] | Error pages, page frame, form reading, auto-refresh |
 //! | [`overview`], [`service`], [`backend`] | Status of the cluster, a service and a backend |
 //! | [`machine`], [`node`], [`client`] | Status of a backend machine, a node and a client |
+//! | [`address_lists`], [`client_usage`] | Named address lists; the busiest and the limited clients of a site |
 //! | [`settings`], [`find`], [`backend_names`] | Summaries of a service's settings; lookup by name; generated names |
 //! | [`site_table`], [`site_summary`], [`problems`], [`search`] | Tables of services and machines, problems by cause, search results |
 //! | [`service_view`], [`live_traffic`] | The rows of a service's backends; the traffic of the last minutes |
@@ -37,6 +38,7 @@
 
 mod action;
 mod action_page;
+mod address_lists;
 mod alerts;
 mod api;
 mod applied_forms;
@@ -49,6 +51,7 @@ mod certificate;
 mod certificates;
 mod check_test;
 mod client;
+mod client_usage;
 mod confirm;
 mod conflicts;
 mod console_state;
@@ -129,6 +132,8 @@ use uploads::Uploads;
 pub const THREAD_NAME: &str = "console";
 /// The maximum time that handling a request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// The same for an address list, which a slow link takes longer to upload.
+const LIST_REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The number of threads for password hashing (about 20 MiB and 50 ms per password) and for diffs
 /// of large configurations.
@@ -171,7 +176,8 @@ impl Console {
             waiting_logins: std::sync::Mutex::default(),
             live_traffic: live_traffic::LiveTrafficCache::default(),
             visits: visits::Visits::default(),
-            certificate_uploads: Uploads::default(),
+            certificate_uploads: Uploads::new(uploads::MAX_CERTIFICATE_UPLOADS),
+            list_uploads: Uploads::new(address_lists::MAX_LIST_UPLOADS),
             large_form_semaphore: Arc::new(tokio::sync::Semaphore::new(
                 posted_form::MAX_CONCURRENT_LARGE_FORMS,
             )),
@@ -213,6 +219,8 @@ fn routes(site: Arc<ConsoleState>) -> Router {
         .route("/failures", get(failures::show_page))
         .route("/requests", get(requests::show_page))
         .route("/client", get(client::show_page))
+        .route("/client-usage", get(client_usage::refresh_table))
+        .route("/address-list", get(address_lists::show_page).post(address_lists::submit_form))
         .route("/graphs", get(graphs::show_graphs))
         .route("/server", get(backend::show_page))
         // Earlier releases used the `/live` paths for auto-refresh. A browser tab that stays open
@@ -289,9 +297,11 @@ async fn name_responding_node(
 /// Limits the duration of a request, and adds the headers that forbid caching and content from
 /// other origins.
 async fn apply_timeout_and_security_headers(request: Request, next: Next) -> Response {
-    let waits_for_provider =
-        matches!(request.uri().path(), "/login" | "/company-login" | "/certificates/dns");
-    let limit = if waits_for_provider { komainu_login::provider::CALLER_TIMEOUT } else { REQUEST_TIMEOUT };
+    let limit: Duration = match request.uri().path() {
+        "/login" | "/company-login" | "/certificates/dns" => komainu_login::provider::CALLER_TIMEOUT,
+        "/address-list" => LIST_REQUEST_TIMEOUT,
+        _ => REQUEST_TIMEOUT,
+    };
     let answer = tokio::time::timeout(limit, next.run(request)).await;
     let mut response = answer.unwrap_or_else(|_| {
         page::error_response(

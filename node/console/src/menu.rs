@@ -38,7 +38,9 @@ pub(super) const GROUPS: [(&str, &[Entry]); 4] = [
 /// Returns the value of `aria-current` for an entry that is the current page, or the list that leads to it.
 pub(super) fn current_state(page: &str, entry: &str) -> Option<&'static str> {
     match (page, entry) {
-        ("service" | "server", "services") | ("machine", "machines") => Some("true"),
+        ("service" | "server", "services") | ("machine", "machines") | ("address-list", "client") => {
+            Some("true")
+        }
         _ => (page == entry).then_some("page"),
     }
 }

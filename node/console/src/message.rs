@@ -5,7 +5,8 @@
 use std::fmt::Write;
 
 /// The beginning of each command that a page replaces, with the page's path and title.
-const PAGES: [(&str, &str, &str); 12] = [
+const PAGES: [(&str, &str, &str); 13] = [
+    ("komainu address-list", "/client", "Clients"),
     ("komainu alert", "/alerts", "Alerts"),
     ("komainu backend", "/machines", "Machines"),
     ("komainu backup create", "/backup", "Backup"),

@@ -12,7 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio_stream::StreamExt;
 
 use crate::console_state::ConsoleState;
-use crate::form::{FormFields, FormFiles, MAX_EDITOR_TEXT_BYTES};
+use crate::form::{FormFields, FormFile, FormFiles, MAX_EDITOR_TEXT_BYTES};
 use crate::page;
 use crate::page::LoggedInUser;
 
@@ -68,6 +68,10 @@ const MAX_CONFIG_ITEM_FORM_BYTES: usize = 1 << 20;
 /// text.
 const MAX_TOML_EDITOR_FORM_BYTES: usize = 3 * MAX_EDITOR_TEXT_BYTES;
 
+/// The maximum size of a form with an address list, in bytes. It holds all the networks that a cluster
+/// can store, at 32 bytes per line.
+const MAX_LIST_FORM_BYTES: usize = 16 << 20;
+
 /// The maximum number of large forms that the console handles at a time. Further requests wait.
 pub(super) const MAX_CONCURRENT_LARGE_FORMS: usize = 2;
 
@@ -83,6 +87,7 @@ pub(super) fn required_role_and_body_limit(path: &str) -> (UserRole, usize) {
         "/receiver" | "/company-login" | "/certificates/dns" => (UserRole::Admin, MAX_UPLOAD_FORM_BYTES),
         "/certificates" | "/certificates/account" => (UserRole::Operator, MAX_UPLOAD_FORM_BYTES),
         "/document" | "/document/apply" => (UserRole::Operator, MAX_TOML_EDITOR_FORM_BYTES),
+        "/address-list" => (UserRole::Operator, MAX_LIST_FORM_BYTES),
         _ if path.starts_with("/edit/") => (UserRole::Operator, MAX_CONFIG_ITEM_FORM_BYTES),
         _ => (UserRole::Operator, MAX_SMALL_FORM_BYTES),
     }
@@ -140,10 +145,11 @@ async fn read_multipart(request: Request) -> Result<(FormFields, FormFiles), Res
         let Some(field) = multipart.next_field().await.map_err(|_| malformed_form_response())? else {
             return Ok((fields, files));
         };
-        let (name, is_file) = (field.name().unwrap_or_default().to_owned(), field.file_name().is_some());
+        let name: String = field.name().unwrap_or_default().to_owned();
+        let file_name: Option<String> = field.file_name().map(str::to_owned);
         let content = field.bytes().await.map_err(|_| malformed_form_response())?;
-        if is_file {
-            files.insert(name, content.to_vec());
+        if let Some(file_name) = file_name {
+            files.insert(name, FormFile { name: file_name, content: content.to_vec() });
         } else {
             fields.0.insert(name, String::from_utf8_lossy(&content).into_owned());
         }

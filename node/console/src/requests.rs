@@ -17,8 +17,8 @@ use crate::page::{self, LoggedInUser, PageLayout};
 const MAX_LISTED_REQUESTS: u32 = 200;
 /// The number of requests on the page of a service or client.
 pub(super) const MAX_EMBEDDED_REQUESTS: u32 = 10;
-/// A page appears without the requests after this time, so that a slow peer does not delay it.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// A page appears without the data of the balancers after this time, so that a slow peer does not delay it.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Template)]
 #[template(path = "requests_table.html")]

@@ -6,9 +6,10 @@ use askama::Template;
 use axum::extract::State;
 use axum::response::Response;
 use komainu_proto::admin::HttpCounters;
-use komainu_proto::domain::Mode;
+use komainu_proto::domain::{Mode, Service};
 
 use crate::auto_refresh::AutoRefreshFragment;
+use crate::client_usage::ClientUsageSection;
 use crate::console_state::ConsoleState;
 use crate::find;
 use crate::form::FormFields;
@@ -35,6 +36,7 @@ struct ServicePage {
     /// The main settings as labels and values.
     settings_summary: Vec<(&'static str, String)>,
     live_fragment: AutoRefreshFragment,
+    client_usage: Option<ClientUsageSection>,
     graphs: RecentGraphs,
 }
 
@@ -91,10 +93,12 @@ pub(super) async fn show_page(
     }
     let graphs = RecentGraphs::read(&site, &visitor, name, "", fields.get("span")).await;
     let ServiceView { name, endpoint, description, .. } = ServiceView::new(service, None, 0);
-    let mut facts = state
-        .service_named(&name)
-        .map(|s| settings::summarize_settings(&s.to_config(false)))
-        .unwrap_or_default();
+    let config: Option<Service> = state.service_named(&name).map(|known| known.to_config(false));
+    let client_usage: Option<ClientUsageSection> = match &config {
+        Some(config) => ClientUsageSection::read(&site, &visitor, config, service.manager.is_some()).await,
+        None => None,
+    };
+    let mut facts = config.as_ref().map(settings::summarize_settings).unwrap_or_default();
     facts.extend((status.groups.len() > 1).then(|| ("VIP group", service.group.clone())));
     let layout = site.page_layout(&visitor, "service").await;
     Ok(page::render_html_response(&ServicePage {
@@ -106,6 +110,7 @@ pub(super) async fn show_page(
         is_managed: service.manager.is_some(),
         settings_summary: facts,
         live_fragment,
+        client_usage,
         graphs,
     }))
 }

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 mod actions;
+mod address_lists;
 mod alerts;
 mod backup;
 mod certificates;
@@ -21,5 +22,6 @@ mod pages;
 mod request_security;
 mod service_settings;
 mod signing_requests;
+mod site_limits;
 mod site_settings;
 mod users;

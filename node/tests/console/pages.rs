@@ -36,6 +36,8 @@ fn node_and_report_pages_render_and_escape_user_input() {
         "/certificate?name",
         "/report?service",
         "/client?address",
+        "/address-list?name",
+        "/client-usage?service",
         "/services?filter",
         "/machines?sort",
         "/graphs?service",

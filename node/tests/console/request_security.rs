@@ -68,6 +68,7 @@ fn login_and_role_are_checked_before_the_body_is_read() {
         "/edit/service",
         "/certificates",
         "/certificates/account",
+        "/address-list",
         "/act",
         "/test",
     ];

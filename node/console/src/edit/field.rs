@@ -6,6 +6,7 @@
 use std::sync::LazyLock;
 
 use komainu_config::tables::parse_value;
+use komainu_proto::domain::{Http, Mode, Service};
 use komainu_proto::keys::{Key, TCP_KEYS, ValueKind, keys_of};
 
 use super::sections::{FormSection, form_section_and_visibility};
@@ -131,6 +132,7 @@ impl FormField {
 
 const TABLE_LIST_ADVICE: &str =
     " Enter one check per line, such as `{ type = \"http\", port = 80, path = \"/healthz\" }`.";
+const ADDRESS_LIST_ADVICE: &str = " `@name` stands for an address list of the Clients page.";
 const BACKEND_LIST_ADVICE: &str = " Enter one backend per line: an optional name, the address, DNS name or URL, and an \
     optional weight. Separate the two addresses of a dual-stack backend with a comma.";
 
@@ -249,9 +251,17 @@ fn service_fields() -> Vec<FormField> {
         FormField::new("acme.emails", "Contact e-mail address", WordList, emails),
         FormField::new("acme.roots", "CA certificate of the ACME server", Multiline, roots),
     ]);
-    let place = |field: FormField| {
+    let site = Service { mode: Mode::Http, http: Some(Http::default()), ..Service::default() };
+    let network_keys: Vec<&str> = site.network_keys().into_iter().map(|(name, _)| name).collect();
+    let place = |mut field: FormField| {
+        if network_keys.contains(&field.name.as_str()) && !field.help.contains("`@") {
+            field.help += ADDRESS_LIST_ADVICE;
+        }
         let (section, visible_when) = form_section_and_visibility(&field.name);
         FormField { section, visible_when, ..field }
     };
-    fields.map(place).collect()
+    let mut fields: Vec<FormField> = fields.map(place).collect();
+    // A site should use the limits that suit browsers, so they come first in their section.
+    fields.sort_by_key(|field| field.section == FormSection::RateLimits && !field.name.starts_with("http."));
+    fields
 }

@@ -23,6 +23,7 @@ pub(super) enum FormSection {
     BackendTls,
     AcmeAccount,
     Networks,
+    RateLimits,
     Login,
     ClientCertificates,
     TrustedProxies,
@@ -112,7 +113,8 @@ pub(super) const TABS: [FormTab; 8] = {
             title: "Access control",
             visible_when: Always,
             sections: &[
-                (Networks, "Networks and rate limit", Always, Expanded),
+                (Networks, "Networks", Always, Expanded),
+                (RateLimits, "Rate limits", Always, Collapsed),
                 (Login, "Passwords and single sign-on", Http, Collapsed),
                 (ClientCertificates, "Client certificates (mTLS)", Tls, Collapsed),
                 (TrustedProxies, "CDNs and trusted proxies", Proxy, Collapsed),
@@ -157,7 +159,8 @@ fn place_service_field(name: &str) -> (FormSection, VisibleWhen) {
             (Backends, Always)
         }
         "passive_checks" | "fail_open" => (AdvancedHealthCheck, Always),
-        "allow" | "deny" | "client_rate" | "no_limit_from" => (Networks, Always),
+        "allow" | "deny" => (Networks, Always),
+        "client_rate" | "no_limit_from" => (RateLimits, Always),
         "tcp_idle_ms" => (Limits, Tcp),
         "udp_idle_ms" => (Limits, Udp),
         "track_connections" => (Advanced, Layer4),
@@ -202,8 +205,9 @@ fn place_proxy_field(key: &str) -> (FormSection, VisibleWhen) {
         "tls" | "redirect_from" | "tls_passthrough" => ClientTls,
         _ if key.starts_with("backend_") => BackendTls,
         "users" | "auth_url" | "no_login_from" => Login,
-        "forwarded_from" | "proxy_protocol_from" => TrustedProxies,
-        "max_connections" | "max_body_bytes" | "retries" => Limits,
+        "request_limits" | "client_requests" => RateLimits,
+        "forwarded_from" | "forwarded_only" | "proxy_protocol_from" => TrustedProxies,
+        "max_connections" | "drop_abandoned" | "max_body_bytes" | "retries" => Limits,
         _ if key.ends_with("_ms") => Limits,
         _ => Advanced,
     };

@@ -39,7 +39,7 @@ pub(super) async fn receive_upload(
     values: &mut FormFields,
     files: &FormFiles,
 ) -> Result<(), FieldError> {
-    let has_file = |name: &str| files.get(name).is_some_and(|bytes| !bytes.is_empty());
+    let has_file = |name: &str| files.get(name).is_some_and(|file| !file.content.is_empty());
     let password: String = values.0.remove("pfx_password").unwrap_or_default();
     if !has_file(UPLOAD_FIELD) && !has_file("key_file") {
         return Ok(());
