@@ -1,7 +1,9 @@
 //! Finds the combinations of `allow`, `deny` and trusted proxies that admit no visitor.
 
+use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::Service;
 use komainu_proto::network::Network;
 use komainu_proto::network_entry::NetworkEntry;
@@ -11,10 +13,14 @@ use crate::address_list::AddressLists;
 /// A private network with at most this prefix length holds visitors as well as proxies.
 const MAX_INTRANET_PREFIX_LEN_IPV4: u8 = 16;
 const MAX_INTRANET_PREFIX_LEN_IPV6: u8 = 56;
+/// The most lookups for one service. Beyond them the service counts as open, so that large lists delay no status.
+const MAX_LOOKUPS: usize = 10_000;
 
 /// The reason why a service admits nobody.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closure {
+    /// `allow` names only lists, and they have no network from which a client could reach the service.
+    NoListedNetwork,
     /// `deny` overrides every allowed network.
     AllDenied,
     /// `allow` has only the proxies of `forwarded_from`, but it is compared with their visitors.
@@ -26,13 +32,16 @@ pub enum Closure {
 }
 
 impl Closure {
-    /// Returns why `service` admits nobody. Empty lists in `allow` have their own warning.
+    /// Returns why `service` admits nobody.
     pub fn find(service: &Service, lists: &AddressLists) -> Option<Closure> {
         let http = service.http.as_ref();
         let http_proxies: &[NetworkEntry] = http.map_or(&[], |http| &http.forwarded_from);
         let tcp_proxies: &[NetworkEntry] = http.map_or(&[], |http| &http.proxy_protocol_from);
         if http.is_some_and(|http| http.forwarded_only) && lists.resolve(http_proxies).next().is_none() {
             return Some(Closure::NoTrustedProxy);
+        }
+        if lists.leaves_allow_empty(service) {
+            return Some(Closure::NoListedNetwork);
         }
         if service.allow.is_empty() && service.deny.is_empty() {
             return None;
@@ -43,12 +52,13 @@ impl Closure {
             [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].map(Network::whole_family);
         let everybody = families.into_iter().filter(|_| service.allow.is_empty());
         let allowed = everybody.chain(lists.resolve(&service.allow));
+        let search = Search { lists, lookups: Cell::new(0) };
         let mut closure: Option<Closure> = None;
         for network in
             allowed.filter(|network| has_proxies || service.has_vip_in_family_of(network.address()))
         {
-            let is_of = |proxies: &[NetworkEntry]| has_only_proxies(network, proxies, lists);
-            if is_covered(network, &service.deny, network.prefix_len(), lists) {
+            let is_of = |proxies: &[NetworkEntry]| has_only_proxies(network, proxies, &search);
+            if is_covered(network, &service.deny, network.prefix_len(), &search) {
                 closure.get_or_insert(Closure::AllDenied);
             } else if is_of(http_proxies) {
                 closure = Some(Closure::OnlyHttpProxiesAllowed);
@@ -61,11 +71,22 @@ impl Closure {
         closure
     }
 
+    /// Returns the warning for a change that closes `service`.
+    pub fn to_warning(self, service: &Service) -> ChangeWarning {
+        ChangeWarning::NobodyAdmitted {
+            service: service.name.clone(),
+            reason: self.reason().to_owned(),
+            remedy: self.remedy().to_owned(),
+        }
+    }
+
     /// Returns the key that the administrator should look at.
     pub fn key(self) -> &'static str {
         match self {
             Closure::AllDenied => "deny",
-            Closure::OnlyHttpProxiesAllowed | Closure::OnlyTcpProxiesAllowed => "allow",
+            Closure::NoListedNetwork | Closure::OnlyHttpProxiesAllowed | Closure::OnlyTcpProxiesAllowed => {
+                "allow"
+            }
             Closure::NoTrustedProxy => "http.forwarded_from",
         }
     }
@@ -73,6 +94,7 @@ impl Closure {
     /// Returns the cause, as a clause.
     pub fn reason(self) -> &'static str {
         match self {
+            Closure::NoListedNetwork => "the lists in allow have no network of the service's address family",
             Closure::AllDenied => "deny covers every address that could connect",
             Closure::OnlyHttpProxiesAllowed => {
                 "allow has only the proxies of forwarded_from, but it applies to the visitors behind them"
@@ -87,6 +109,7 @@ impl Closure {
     /// Returns what to do about it.
     pub fn remedy(self) -> &'static str {
         match self {
+            Closure::NoListedNetwork => "add networks to the lists, or remove allow to admit everybody",
             Closure::AllDenied => "remove networks from deny, or add the clients' networks to allow",
             Closure::OnlyHttpProxiesAllowed => {
                 "to admit only these proxies, remove them from allow and set http.forwarded_only = true"
@@ -104,9 +127,22 @@ pub(crate) fn allowed_http_proxy(service: &Service) -> Option<&NetworkEntry> {
     shared.find(|entry| entry.network().is_none_or(|network| !may_hold_visitors(network)))
 }
 
-fn has_only_proxies(network: Network, proxies: &[NetworkEntry], lists: &AddressLists) -> bool {
+/// Finds nothing after [`MAX_LOOKUPS`].
+struct Search<'a> {
+    lists: &'a AddressLists,
+    lookups: Cell<usize>,
+}
+
+impl Search<'_> {
+    fn longest_match(&self, entries: &[NetworkEntry], address: IpAddr) -> Option<Network> {
+        self.lookups.set(self.lookups.get() + 1);
+        self.lists.longest_match(entries, address).filter(|_| self.lookups.get() <= MAX_LOOKUPS)
+    }
+}
+
+fn has_only_proxies(network: Network, proxies: &[NetworkEntry], search: &Search<'_>) -> bool {
     // A service that trusts every address has no separate network of proxies.
-    !may_hold_visitors(network) && is_covered(network, proxies, 1, lists)
+    !may_hold_visitors(network) && is_covered(network, proxies, 1, search)
 }
 
 fn may_hold_visitors(network: Network) -> bool {
@@ -120,10 +156,10 @@ fn may_hold_visitors(network: Network) -> bool {
 }
 
 /// Returns whether every address of `network` is in a network of `entries` with at least `min_prefix_len`.
-fn is_covered(network: Network, entries: &[NetworkEntry], min_prefix_len: u8, lists: &AddressLists) -> bool {
+fn is_covered(network: Network, entries: &[NetworkEntry], min_prefix_len: u8, search: &Search<'_>) -> bool {
     let mut next: Option<IpAddr> = Some(network.address());
     while let Some(address) = next.filter(|address| network.contains(*address)) {
-        match lists.longest_match(entries, address) {
+        match search.longest_match(entries, address) {
             Some(found) if found.prefix_len() >= min_prefix_len => next = first_address_after(found),
             _ => return false,
         }
@@ -190,7 +226,7 @@ mod tests {
             ("@halves 203.0.113.7", "", "@halves", None),
             ("10.0.0.0/8", "", "10.0.0.0/8", None),
             ("203.0.113.7", "", "0.0.0.0/0", None),
-            ("@empty", "", "", None),
+            ("@empty", "", "", Some(Closure::NoListedNetwork)),
         ] {
             assert_eq!(
                 find(allow, deny, forwarded_from, false),

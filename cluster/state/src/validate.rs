@@ -86,6 +86,7 @@ pub struct ValidationContext {
     has_dns_provider: bool,
     /// The address lists, or `None` if they are unknown.
     address_lists: Option<AddressLists>,
+    may_search_lists: bool,
 }
 
 impl ValidationContext {
@@ -110,7 +111,14 @@ impl ValidationContext {
             certificate_hosts: Some(state.certificates.iter().map(|c| c.hosts.clone()).collect()),
             has_dns_provider: state.dns_provider.is_some(),
             address_lists: Some(state.address_lists.clone()),
+            may_search_lists: false,
         }
+    }
+
+    /// Adds the warnings that depend on the networks in address lists. The state machine leaves them out, because
+    /// a search of large lists would delay the Raft thread.
+    pub fn with_list_search(self) -> Self {
+        ValidationContext { may_search_lists: true, ..self }
     }
 
     /// Adds the rule that each `dsr` backend must be in the VIP's subnet. `prefixes` lists a node's

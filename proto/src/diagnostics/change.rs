@@ -256,11 +256,6 @@ catalogue! {
             => format!("the drain cannot see idle connections of {services}, because they are not tracked"),
             "check them on the backend, and set track_connections = true for later drains";
 
-        /// The address lists in `allow` have no network from which a client could reach the service.
-        AllowedListsEmpty "allowed_lists_empty" Warning [service] { service: String }
-            => "the service admits nobody, because its address lists have no network of its address family",
-            "add networks to a list, or remove this key to admit everybody";
-
         /// An update of an address list shuts out clients with an open connection or a recent request.
         ClientsShutOut "clients_shut_out" Warning [list] { list: String, clients: String, count: u64 }
             => format!("the change shuts out {count} of the current clients: {clients}"),

@@ -71,9 +71,12 @@ fn allow_without_a_usable_network_admits_nobody_and_warns() {
     for (listed, is_useless) in [("", true), ("2001:db8::/32", true), ("10.0.0.0/8", false)] {
         let mut m = TestStateMachine::with_backends_up();
         load(&mut m, "office", listed);
-        let outcome: CommandOutcome = m.apply_document(document_with("@office", ""));
-        let expected = ChangeWarning::AllowedListsEmpty { service: "web".to_owned() };
-        assert_eq!(outcome.warnings.iter().any(|w| w.data.as_ref() == Some(&expected)), is_useless);
+        m.apply_document(document_with("@office", ""));
+        let context = ValidationContext::from_state(&m.state).with_list_search();
+        let warnings = validate(&m.state.document(), &context).unwrap();
+        let is_warned: bool =
+            warnings.iter().any(|w| matches!(w.data, Some(ChangeWarning::NobodyAdmitted { .. })));
+        assert_eq!(is_warned, is_useless);
         assert_eq!(allows(&m, "10.0.0.1"), !is_useless);
     }
 }

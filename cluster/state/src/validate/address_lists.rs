@@ -1,6 +1,5 @@
 //! Validates the address lists that the keys of services name.
 
-use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::keys::FieldPath;
 
 use super::Validator;
@@ -20,10 +19,6 @@ impl Validator<'_> {
                     );
                     self.reject(&path, entry, "the cluster has no address list with this name", action);
                 }
-            }
-            if !self.is_additional_vip_entry(i) && lists.leaves_allow_empty(service) {
-                let data = ChangeWarning::AllowedListsEmpty { service: service.name.clone() };
-                self.warn(self.service_path(i).key("allow"), "", data);
             }
         }
     }

@@ -61,20 +61,18 @@ impl Validator<'_> {
     }
 
     fn warn_if_closed(&mut self, path: &FieldPath, service: &Service) {
-        // A check of a file alone does not know the lists.
+        // A check of a file alone does not know the lists, and the state machine has no time to search them.
         let names_list: bool = service
             .network_keys()
             .iter()
             .any(|(_, entries)| entries.iter().any(|entry| entry.list_name().is_some()));
-        let lists = self.context.address_lists.clone().or_else(|| (!names_list).then(Default::default));
+        let searchable = self.context.address_lists.clone().filter(|_| self.context.may_search_lists);
+        let lists = searchable.or_else(|| (!names_list).then(Default::default));
+        // Otherwise this warning could appear beside the one that replaces it.
+        let is_searched: bool = lists.is_some();
         if let Some(closure) = lists.and_then(|lists| Closure::find(service, &lists)) {
-            let data = ChangeWarning::NobodyAdmitted {
-                service: service.name.clone(),
-                reason: closure.reason().to_owned(),
-                remedy: closure.remedy().to_owned(),
-            };
-            self.warn(path.key(closure.key()), "", data);
-        } else if let Some(entry) = allowed_http_proxy(service) {
+            self.warn(path.key(closure.key()), "", closure.to_warning(service));
+        } else if let Some(entry) = allowed_http_proxy(service).filter(|_| is_searched) {
             let data =
                 ChangeWarning::ProxyInAllow { service: service.name.clone(), network: entry.to_string() };
             self.warn(path.key("allow"), entry, data);

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use komainu_proto::admin::{self, AddressListChangeResponse};
-use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
+use komainu_proto::diagnostics::FieldWarning;
 use komainu_proto::network::Network;
+use komainu_state::closed_service::Closure;
 use komainu_state::{AddressList, AddressListUse, AddressLists, NetworkSet, State};
 
 use crate::api::review::list_update_warnings;
@@ -68,19 +69,18 @@ fn count_with_examples(mut networks: impl Iterator<Item = Network>) -> (u32, Vec
     (count as u32, examples)
 }
 
-/// Warns about the services that name the list in `allow`, and that would admit nobody.
+/// Warns about the services that name the list, and that would admit nobody.
 fn closed_service_warnings(state: &State, name: &str, lists_after: &AddressLists) -> Vec<FieldWarning> {
-    let services = state.services.iter().map(|service| &service.config);
-    let naming = services.filter(|service| service.allow.iter().any(|entry| entry.list_name() == Some(name)));
-    let closed: BTreeSet<&String> = naming
-        .filter(|service| lists_after.leaves_allow_empty(service))
-        .map(|service| &service.name)
-        .collect();
-    let warning = |service: &String| {
-        let data = ChangeWarning::AllowedListsEmpty { service: service.clone() };
-        FieldWarning::new(format!("service \"{service}\".allow"), "", data)
-    };
-    closed.into_iter().take(MAX_WARNED_SERVICES).map(warning).collect()
+    let uses: Vec<AddressListUse<'_>> = state.address_list_uses();
+    let naming: BTreeSet<&str> =
+        uses.iter().filter(|found| found.list == name).map(|found| found.service).collect();
+    let services = state.per_vip_states_by_service().map(|vips| &vips[0].config);
+    let warnings = services.filter(|service| naming.contains(service.name.as_str())).filter_map(|service| {
+        let closure: Closure = Closure::find(service, lists_after)?;
+        let path = format!("service \"{}\".{}", service.name, closure.key());
+        Some(FieldWarning::new(path, "", closure.to_warning(service)))
+    });
+    warnings.take(MAX_WARNED_SERVICES).collect()
 }
 
 /// Returns a few words for the event and the audit log, such as `added 192.0.2.7; removed 12 networks`.

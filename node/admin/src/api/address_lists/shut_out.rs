@@ -8,6 +8,7 @@ use std::time::Duration;
 use komainu_proto::admin::{AddressListChangeResponse, FlowsRequest, RequestsRequest, ShutOutClient};
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::Http;
+use komainu_proto::network_entry::NetworkEntry;
 use komainu_state::time::unix_time_ms;
 use komainu_state::{AddressLists, ServiceState, State};
 use komainu_view::render::join_first;
@@ -110,7 +111,7 @@ fn find_shut_out(state: &State, lists_after: &AddressLists, clients: &Clients) -
         let name: &String = &admitting.peek()?.config.name;
         let loses_all: bool = admitting.all(|service| {
             !admits(service, *client, lists_after)
-                || loses_proxy_protocol(service, *client, lists_before, lists_after)
+                || fails_by_trust(service, *client, lists_before, lists_after)
         });
         loses_all.then(|| (*client, name.clone()))
     });
@@ -126,15 +127,19 @@ fn admits(service: &ServiceState, client: IpAddr, lists: &AddressLists) -> bool 
         || (lists.allows_client(&service.config, client) && !service.is_closed_to(client, lists))
 }
 
-/// A sender fails if its PROXY header is no longer expected, and any other client fails if a header is now expected.
-fn loses_proxy_protocol(
+/// Returns whether a client fails because it becomes a trusted proxy, or is no longer one. The PROXY header is either
+/// required or invalid, and `forwarded_only` admits only the trusted proxies.
+fn fails_by_trust(
     service: &ServiceState,
     client: IpAddr,
     before: &AddressLists,
     after: &AddressLists,
 ) -> bool {
     let Some(http) = &service.config.http else { return false };
-    before.contains(&http.proxy_protocol_from, client) != after.contains(&http.proxy_protocol_from, client)
+    let trust =
+        |entries: &[NetworkEntry]| (before.contains(entries, client), after.contains(entries, client));
+    let (sent_header, sends_header) = trust(&http.proxy_protocol_from);
+    sent_header != sends_header || (http.forwarded_only && trust(&http.forwarded_from) == (true, false))
 }
 
 #[cfg(test)]
@@ -162,6 +167,13 @@ mod tests {
         mode = 'http'
         http = { hosts = ['shop.example'], forwarded_from = ['@cdn'] }
         [[service]]
+        name = 'hidden'
+        group = 'web'
+        vip = '192.0.2.100'
+        port = 81
+        mode = 'http'
+        http = { forwarded_from = ['@cdn'], forwarded_only = true }
+        [[service]]
         name = 'mail'
         group = 'web'
         vip = '192.0.2.100'
@@ -187,7 +199,7 @@ mod tests {
         state.apply(1, &Command::from_leader(0, change)).unwrap();
         let mut clients = Clients::new();
         for address in ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.9.0.1"] {
-            for place in ["staff", "shop", "192.0.2.100:80", "192.0.2.100:25"] {
+            for place in ["staff", "shop", "192.0.2.100:80", "192.0.2.100:81", "192.0.2.100:25"] {
                 clients.insert((address.parse().unwrap(), place.to_owned()));
             }
         }
@@ -196,6 +208,9 @@ mod tests {
             found.iter().map(|(address, service)| format!("{address} {service}")).collect()
         };
         assert_eq!(shut_out(lists("10.0.0.1", "10.9.0.1")), ["10.0.0.2 staff"]);
-        assert_eq!(shut_out(lists("10.0.0.0/24", "10.9.0.2")), ["10.9.0.1 mail", "10.9.0.1 staff"]);
+        assert_eq!(
+            shut_out(lists("10.0.0.0/24", "10.9.0.2")),
+            ["10.9.0.1 hidden", "10.9.0.1 mail", "10.9.0.1 staff"]
+        );
     }
 }

@@ -98,14 +98,18 @@ async fn commit(
     loop {
         let state: Arc<State> = context.replicated_state();
         let (own_update, own_state) = (update.clone(), state.clone());
-        let plan: Plan = run_blocking(move || own_update.plan(&own_state)).await?;
+        let mut plan: Plan = run_blocking(move || own_update.plan(&own_state)).await?;
         // Even a rejected entry would be written to every disk.
         predict_commit(context, state.clone(), plan.change.clone()).await?;
         if update.is_dry_run {
             return Ok((state, plan));
         }
-        let Err(status) = changes::propose(context, plan.change.clone(), caller).await else {
-            return Ok((state, plan));
+        let status: Status = match changes::propose(context, plan.change.clone(), caller).await {
+            Ok(outcome) => {
+                plan.response.warnings.extend(outcome.warnings.iter().map(FieldWarning::to_wire));
+                return Ok((state, plan));
+            }
+            Err(status) => status,
         };
         attempts += 1;
         let may_be_outdated: bool = status.code() == Code::FailedPrecondition && attempts < MAX_ATTEMPTS;

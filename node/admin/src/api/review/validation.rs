@@ -61,7 +61,7 @@ impl ClusterFacts {
         }
         // Validation rejects a loopback address with a more specific message.
         addresses.retain(|(address, ..)| !address.is_loopback());
-        let mut known = ValidationContext::from_state(state);
+        let mut known = ValidationContext::from_state(state).with_list_search();
         if let Some(subnets) =
             conflicts.as_ref().and(context.data_path()).and_then(|lane| local_subnets(lane, document))
         {
