@@ -1,4 +1,4 @@
-//! Visits the new backends of sticky services, which may get no client while their change is judged.
+//! Visits the new backends whose clients prove nothing, because the service is sticky or its backends reply directly.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ impl NewBackendVisits {
     /// Starts the visits that `scope` needs from this node.
     pub(super) fn start_missing(&mut self, view: &ClusterView, scope: &Scope) {
         while self.tasks.try_join_next().is_some() {}
-        for facts in scope.services.iter().filter(|facts| facts.ties_clients) {
+        for facts in scope.services.iter().filter(|facts| facts.ties_clients || facts.hides_replies) {
             let own = view.state.service_named(&facts.name);
             let Some(service) = own.filter(|s| visiting_balancer(view, s) == Some(view.node.id)) else {
                 continue;

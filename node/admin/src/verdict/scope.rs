@@ -109,6 +109,7 @@ pub(super) fn scope_of_change(state: &State, pending: &PendingConfirm, before: O
             only_denies_more: versions.is_some_and(|(old, new)| only_denies_more(old, new)),
             new_backends: versions.map(|(old, _)| new_backends(old, &vips[0])).unwrap_or_default(),
             ties_clients: ties_clients(&vips[0].config),
+            hides_replies: matches!(vips[0].config.mode, Mode::Dsr | Mode::Tunnel),
             may_silence_backends: facts.unit == TrafficUnit::Connection
                 && (checks_differ || vips[0].config.mode.is_proxied()),
             newly_down: facts.newly_down.filter(|_| checks_differ),

@@ -76,6 +76,8 @@ pub struct ServiceFacts {
     pub new_backends: Vec<String>,
     /// Whether stickiness may keep all clients away from a new backend.
     pub ties_clients: bool,
+    /// Whether the backends reply directly, so that a client counts as served even if its backend resets it.
+    pub hides_replies: bool,
     /// Whether the change alters a limit or an access rule, at which the proxy itself rejects requests.
     pub changes_limits: bool,
     /// Whether the change alters how a client returns to its backend, on which sessions depend.

@@ -323,6 +323,19 @@ fn new_backend_and_new_certificate_must_be_tried_by_clients() {
     avoided(Some(Comparison::Fails), 1_000).expect(Verdict::Unknown, "web/be3");
     avoided(Some(Comparison::Fails), 3_000).expect(Verdict::Bad, "web/be3");
     avoided(Some(Comparison::Inconclusive), 9_000).expect(Verdict::Unknown, "web/be3");
+    let direct = |comparison: Comparison, lasting_ms| {
+        added(10).with(|scope, node| {
+            scope.services[0].hides_replies = true;
+            let visits = BackendVisits { comparison: comparison.into(), lasting_ms, ..Default::default() };
+            node.backend_visits.insert("web/be3".to_owned(), visits);
+        })
+    };
+    direct(Comparison::Fails, 1_000).expect(Verdict::Unknown, "web/be3");
+    direct(Comparison::Fails, 3_000).expect(Verdict::Bad, "web/be3");
+    for comparison in [Comparison::AsGood, Comparison::Pending, Comparison::Inconclusive, Comparison::Rejects]
+    {
+        direct(comparison, 9_000).expect(Verdict::Good, "served 100");
+    }
     for (excluded, verdict) in [("be3", Verdict::Bad), ("be1", Verdict::Good)] {
         added(10)
             .with(|_, node| {

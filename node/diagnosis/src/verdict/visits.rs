@@ -96,7 +96,21 @@ pub(super) fn about_new_backends(service: &ServiceFacts, seen: &ServiceTotals) -
         );
         Some(Finding::new(verdict, text))
     });
+    let hidden = service.new_backends.iter().filter(|_| service.hides_replies);
+    let findings = findings.chain(hidden.filter_map(|backend| about_failed_visit(service, seen, backend)));
     findings.min_by_key(|finding| finding.verdict != Verdict::Bad)
+}
+
+/// A backend that replies directly may listen only on the VIP, so a visit counts only if it passes on other backends.
+fn about_failed_visit(service: &ServiceFacts, seen: &ServiceTotals, backend: &str) -> Option<Finding> {
+    let visits =
+        seen.backend_visits.get(backend).filter(|visits| visits.comparison() == Comparison::Fails)?;
+    let verdict: Verdict =
+        if visits.lasting_ms >= MIN_BACKEND_FAILURE_MS { Verdict::Bad } else { Verdict::Unknown };
+    Some(Finding::new(
+        verdict,
+        format!("On the new backend {}/{backend}, {}.", service.name, visits.description),
+    ))
 }
 
 /// Returns the visit of a changed site.

@@ -148,11 +148,10 @@ impl Site {
         Ok(())
     }
 
-    /// Returns whether enough clients have failed at `place` for a verdict. Mode `dsr` sees no failures.
+    /// Returns whether enough clients have failed at `place` for a verdict.
     fn has_visible_failures(&self, place: Place, start: Duration) -> bool {
         let losses = self.ledger.losses_since(start);
-        let visible = losses.iter().filter(|loss| loss.is_at(place) && loss.client.service.mode != Mode::Dsr);
-        visible.count() >= MIN_FAILED_CLIENTS
+        losses.iter().filter(|loss| loss.is_at(place)).count() >= MIN_FAILED_CLIENTS
     }
 
     fn judge_bad_release(&self, is_visible: bool, verdict: Verdict) {
