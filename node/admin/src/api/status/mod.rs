@@ -10,6 +10,7 @@
 
 pub mod backend_machines;
 pub(crate) mod client_usage;
+mod closed_services;
 mod colocated_balancers;
 pub(crate) mod cutover;
 mod drains;

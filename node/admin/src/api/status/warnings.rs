@@ -12,11 +12,11 @@ use komainu_proto::cluster::{NoticesQuery, node_answer::Answer, node_query::Quer
 use komainu_proto::diagnostics::{Warning, legacy};
 use komainu_proto::domain::Role;
 use komainu_runtime::peers::query_peers;
-use komainu_state::closed_service::Closure;
 use komainu_state::time::unix_time_ms;
 use komainu_system::saturating_millis;
 use komainu_view::health;
 
+use super::closed_services;
 use super::maintenance::{Maintenance, downgrade_warning_caused_by_switchover};
 use super::multi_vip_status;
 use super::ownership::effective_owner;
@@ -166,7 +166,7 @@ pub fn cluster_warnings(view: &ClusterView) -> Vec<Warning> {
     let unowned = view.state.groups.iter().filter(|group| effective_owner(group, view, None).is_none());
     warnings.extend(unowned.map(|group| Warning::GroupWithoutOwner { group: group.config.name.clone() }));
     warnings.extend(service_warnings(view));
-    warnings.extend(closed_service_warnings(view));
+    warnings.extend(closed_services::warnings(&view.state));
     warnings.extend(komainu_health::warnings::backend_warnings(&view.state));
     warnings.extend(super::verdict::rollback_warning(view));
     warnings.extend(super::cutover::former_holder_warnings(&view.state));
@@ -204,18 +204,6 @@ fn service_warnings(view: &ClusterView) -> Vec<Warning> {
     let has_proxy = view.members.iter().any(|m| m.alive && state.proxies.contains(&m.node.id));
     let no_proxy = (!state.listeners.is_empty() && !has_proxy).then_some(Warning::NoProxyAvailable {});
     no_proxy.into_iter().chain(multi_vip_status::service_warnings(state)).collect()
-}
-
-/// Returns a warning for each service whose access rules admit nobody.
-fn closed_service_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> + '_ {
-    view.state.per_vip_states_by_service().filter_map(|vips| {
-        let closure: Closure = Closure::find(&vips[0].config, &view.state.address_lists)?;
-        Some(Warning::ServiceAdmitsNobody {
-            service: vips[0].config.name.clone(),
-            reason: closure.reason().to_owned(),
-            remedy: closure.remedy().to_owned(),
-        })
-    })
 }
 
 /// Returns a warning if the configured nodes have not formed a cluster yet, or if this node has lost
