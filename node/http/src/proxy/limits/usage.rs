@@ -18,6 +18,8 @@ const PERIOD: Duration = Duration::from_secs(600);
 const MAX_SAMPLES_PER_SERVICE: usize = 4096;
 /// The most limited clients that are kept of one service.
 const MAX_LIMITED_CLIENTS: usize = 1024;
+/// The daemon reads the proxy's log in batches, so shorter requests seem to overlap even if they came in turn.
+const MIN_OVERLAPPING_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug)]
 struct Sample {
@@ -174,12 +176,14 @@ fn peak_in_window(by_start: &[Sample], window: Duration) -> u32 {
 }
 
 fn peak_at_once(by_start: &[Sample]) -> u32 {
-    let mut ends: Vec<Instant> = by_start.iter().map(|sample| sample.ended_at).collect();
+    let lasting =
+        || by_start.iter().filter(|sample| sample.ended_at - sample.started_at >= MIN_OVERLAPPING_TIME);
+    let mut ends: Vec<Instant> = lasting().map(|sample| sample.ended_at).collect();
     ends.sort_unstable();
     let open_at = |(position, sample): (usize, &Sample)| {
         position + 1 - ends.partition_point(|end| *end < sample.started_at)
     };
-    by_start.iter().enumerate().map(open_at).max().unwrap_or(0) as u32
+    lasting().enumerate().map(open_at).max().unwrap_or(by_start.len().min(1)) as u32
 }
 
 #[cfg(test)]
@@ -206,6 +210,16 @@ mod tests {
         assert_eq!(peaks("192.0.2.7"), (1, 1, 1), "one sample of a busy site makes its client look busy");
         assert!(usage.is_estimate);
         assert!(log.of_site("a", start + 101 * SECOND + PERIOD).clients.is_empty());
+    }
+
+    #[test]
+    fn short_requests_that_are_logged_together_do_not_count_as_concurrent() {
+        let log = UsageLog::default();
+        let now: Instant = Instant::now() + SECOND;
+        for _ in 0..12 {
+            log.record_request("a", [192, 0, 2, 7].into(), Duration::from_millis(1), 1, now);
+        }
+        assert_eq!(log.of_site("a", now).clients[&IpAddr::from([192, 0, 2, 7])].peak_at_once, 1);
     }
 
     #[test]
