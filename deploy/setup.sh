@@ -29,7 +29,7 @@
 #   deploy/setup.sh vm        run the tests in virtual machines
 #   deploy/setup.sh platforms also in virtual machines for arm64
 #   deploy/setup.sh appliance test the VM image
-#   deploy/setup.sh bench     run the benchmarks, including nftables and HAProxy for comparison
+#   deploy/setup.sh bench     run the benchmarks, including nftables, HAProxy and Caddy for comparison
 #   deploy/setup.sh vm-bench  run the comparison with IPVS in a virtual machine
 #   deploy/setup.sh chaos     run the chaos tests, including keepalived for comparison
 #   deploy/setup.sh model     check the model of standalone mode (only Spin and a C compiler)
@@ -262,6 +262,7 @@ TXT
 nft|nftables|a baseline for the benchmarks
 conntrackd|conntrackd|gives nftables a standby in the benchmarks
 haproxy|haproxy|a baseline for the benchmarks
+caddy|caddy|a baseline for the benchmarks
 ipvsadm|ipvsadm|configures IPVS, a baseline for the benchmarks
 ethtool|ethtool|gives a veth device one queue per CPU
 wrk|wrk|generates HTTP load
@@ -380,7 +381,7 @@ if [ -n "$missing" ]; then
             pdns-server) units="$units pdns.service" ;;
             xrdp) units="$units xrdp.service xrdp-sesman.service" ;;
             location) units="$units location-update.service location-update.timer" ;;
-            haproxy | keepalived | conntrackd | prometheus | gdnsd | glewlwyd | slapd | winbind | fail2ban) units="$units $package.service" ;;
+            haproxy | caddy | keepalived | conntrackd | prometheus | gdnsd | glewlwyd | slapd | winbind | fail2ban) units="$units $package.service" ;;
         esac
     done
     if [ -n "$units" ] && [ -d /run/systemd/system ]; then

@@ -1,6 +1,7 @@
 //! The backends of the benchmarks.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::process::Command;
 
 use anyhow::Result;
@@ -17,6 +18,10 @@ const BODY_LENGTH: usize = 1000;
 /// The path under which [`start_web_server`] serves a file of [`FILE_LENGTH`] bytes.
 pub const FILE_PATH: &str = "/file";
 const FILE_LENGTH: usize = 1_000_000;
+
+pub fn backend_address(lab: &Lab) -> SocketAddr {
+    SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), SERVER_PORT)
+}
 
 /// Starts a backend that uses as little CPU time as possible: HAProxy with a fixed response.
 pub fn start_backend(lab: &Lab) -> Result<Process> {

@@ -10,6 +10,7 @@ use komainu_lab::{Lab, Process, standard};
 use komainu_tests::{TestBed, http_service};
 
 use crate::backend::{FAILURE_HEADER, SERVER_PORT, start_backend};
+use crate::cpu::CpuMeter;
 use crate::load::{Client, wrk_command};
 use crate::turns::{self, PausedLoad};
 
@@ -38,7 +39,7 @@ fn measure_ratio(own: &TestBed, other: &TestBed, must_fail: bool, seconds: usize
     let start = |bed: &TestBed| {
         let mut client = Client::for_site(bed.client(), SITE_HOST_NAME);
         client.request_headers.extend(must_fail.then(|| format!("{FAILURE_HEADER}: 1")));
-        PausedLoad::start(&bed.cluster.lab, wrk_command(&client, 2 * seconds))
+        PausedLoad::start(&bed.cluster.lab, wrk_command(&client, 2 * seconds), CpuMeter::default())
     };
     let mut loads = [start(own)?, start(other)?];
     turns::run_in_turns(&mut loads, 2 * seconds)?;

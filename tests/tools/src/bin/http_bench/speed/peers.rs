@@ -1,17 +1,18 @@
-//! Starts HAProxy and nginx with the short configurations that a user would write.
+//! Starts HAProxy, nginx, Caddy and Traefik with the short configurations that a user would write.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
 use komainu_lab::{Lab, Process};
 use komainu_tests::vip;
 
-use super::workload::host_name;
+use super::workload::{TCP_PORT, host_name};
 use crate::nginx;
+use crate::programs::{CADDY, Program, TRAEFIK};
 
 /// The buffer size and the retries of Komainu's proxy, for the `global` section and for each `backend` section.
 const BUFFER_SETTINGS: &str = "  tune.bufsize 32768\n  tune.maxrewrite 8192\n";
@@ -25,8 +26,9 @@ pub struct Sites<'a> {
     pub backend: SocketAddr,
 }
 
-pub fn start_haproxy(lab: &Lab, sites: &Sites<'_>, has_retries: bool) -> Result<Vec<Process>> {
-    let map = lab.dir().join("hosts.map");
+/// Starts HAProxy on `host`. It also forwards [`TCP_PORT`] in mode `tcp`.
+pub fn start_haproxy(lab: &Lab, host: &str, sites: &Sites<'_>, has_retries: bool) -> Result<Vec<Process>> {
+    let map = lab.dir().join(format!("hosts-{host}.map"));
     let entries: Vec<String> =
         (0..sites.count).map(|site| format!("{} site{site}\n", host_name(site))).collect();
     fs::write(&map, entries.concat())?;
@@ -46,11 +48,18 @@ pub fn start_haproxy(lab: &Lab, sites: &Sites<'_>, has_retries: bool) -> Result<
     for site in 0..sites.count {
         writeln!(config, "backend site{site}\n{retries}  server be1 {}", sites.backend)?;
     }
-    let file = lab.dir().join("haproxy.cfg");
+    writeln!(
+        config,
+        "defaults\n  mode tcp\n  timeout connect 5s\n  timeout client 60s\n  timeout server 60s\n\
+         listen plain\n  bind {}:{TCP_PORT}\n  server be1 {}",
+        vip(0),
+        sites.backend
+    )?;
+    let file = lab.dir().join(format!("haproxy-{host}.cfg"));
     fs::write(&file, config)?;
     let mut haproxy = Command::new("haproxy");
     haproxy.args(["-db", "-f"]).arg(file);
-    Ok(vec![lab.host("lb1").start_process("haproxy", haproxy, &lab.dir().join("haproxy.log"))?])
+    Ok(vec![lab.host(host).start_process("haproxy", haproxy, &lab.dir().join("haproxy.log"))?])
 }
 
 pub fn start_nginx(lab: &Lab, sites: &Sites<'_>) -> Result<Vec<Process>> {
@@ -74,4 +83,48 @@ pub fn start_nginx(lab: &Lab, sites: &Sites<'_>) -> Result<Vec<Process>> {
         )?;
     }
     nginx::start_nginx(lab, "lb1", &config)
+}
+
+pub fn start_caddy(lab: &Lab, sites: &Sites<'_>) -> Result<Vec<Process>> {
+    // The load generators send no host name in the TLS handshake, so the certificate is in a block for any name.
+    let mut config: String = format!(
+        "{{\n  admin off\n  auto_https off\n  ocsp_stapling off\n}}\n:443 {{\n  tls {0} {0}\n}}\n",
+        sites.certificate.display()
+    );
+    for host in (0..sites.count).map(host_name) {
+        writeln!(config, "http://{host}, https://{host} {{\n  reverse_proxy {}\n}}", sites.backend)?;
+    }
+    fs::write(lab.dir().join("Caddyfile"), config)?;
+    start_in_lab_directory(lab, CADDY, &["run", "--adapter", "caddyfile", "--config", "Caddyfile"])
+}
+
+pub fn start_traefik(lab: &Lab, sites: &Sites<'_>) -> Result<Vec<Process>> {
+    let settings: &str = "[global]\ncheckNewVersion = false\nsendAnonymousUsage = false\n\
+                          [entryPoints.web]\naddress = ':80'\n\
+                          [entryPoints.websecure]\naddress = ':443'\n[entryPoints.websecure.http.tls]\n\
+                          [providers.file]\nfilename = 'sites.toml'\nwatch = false\n";
+    let mut config: String = format!(
+        "[tls.stores.default.defaultCertificate]\ncertFile = '{0}'\nkeyFile = '{0}'\n",
+        sites.certificate.display()
+    );
+    for site in 0..sites.count {
+        writeln!(
+            config,
+            "[http.routers.site{site}]\nrule = 'Host(`{}`)'\nservice = 'site{site}'\n\
+             [[http.services.site{site}.loadBalancer.servers]]\nurl = 'http://{}'",
+            host_name(site),
+            sites.backend
+        )?;
+    }
+    fs::write(lab.dir().join("traefik.toml"), settings)?;
+    fs::write(lab.dir().join("sites.toml"), config)?;
+    start_in_lab_directory(lab, TRAEFIK, &["--configFile=traefik.toml"])
+}
+
+/// Starts `program` without the user's environment, which could name an outbound proxy or a directory for its state.
+fn start_in_lab_directory(lab: &Lab, program: Program, arguments: &[&str]) -> Result<Vec<Process>> {
+    let mut command: Command = Command::new(program.find()?);
+    command.args(arguments).current_dir(lab.dir()).env_clear().env("HOME", lab.dir());
+    let log: PathBuf = lab.dir().join("proxy.log");
+    Ok(vec![lab.host("lb1").start_process("the proxy", command, &log)?])
 }

@@ -1,9 +1,7 @@
 //! Starts each compared system in its own lab.
 
 use std::fs;
-use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::Result;
 use komainu_lab::cluster::document::Service;
@@ -11,13 +9,13 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wai
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, StandardTopology, standard};
 use komainu_packet::lane::DataPathKind;
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, address_list, http_service, vip, with_data_path};
-use komainu_tools::bench::idle::cpu_time;
+use komainu_tests::{TestBed, address_list, http_service, vip, with_data_path};
 
+use super::column::Column;
 use super::peers::{self, Sites};
-use super::table::Column;
 use super::workload::{NAT_PORT, TCP_PORT, host_name};
-use crate::backend::{SERVER_PORT, start_web_server};
+use crate::backend::{SERVER_PORT, backend_address, start_web_server};
+use crate::cpu::CpuMeter;
 
 /// The file in which `http_service::start_cluster` leaves its first certificate.
 const CERTIFICATE_FILE: &str = "0-full.pem";
@@ -27,7 +25,7 @@ const LISTED_NETWORKS: u32 = 50_000;
 pub struct System {
     pub column: Column,
     pub site_count: usize,
-    proxy_pids: Vec<i32>,
+    pub cpu_meter: CpuMeter,
     _processes: Vec<Process>,
     network: Network,
 }
@@ -40,22 +38,24 @@ enum Network {
 impl System {
     /// Starts a pair with a witness. `binary` replaces the binary under test.
     pub fn start_komainu(column: Column, binary: Option<&str>, site_count: usize) -> Result<System> {
-        let binary = binary.map(std::path::absolute).transpose()?;
-        let prepare = |bed: &mut TestBed| binary.into_iter().for_each(|path| bed.cluster.set_binary(path));
-        System::start_cluster(column, site_count, prepare)
+        System::start_cluster(column, binary, site_count, |_| ())
     }
 
     /// Starts a pair with a witness in a network that suits XDP, which has no offloads.
-    pub fn start_without_offloads(column: Column, data_path: DataPathKind) -> Result<System> {
+    pub fn start_without_offloads(
+        column: Column,
+        binary: Option<&str>,
+        data_path: DataPathKind,
+    ) -> Result<System> {
         let prepare = |bed: &mut TestBed| {
             if data_path != DataPathKind::Xdp {
                 bed.cluster.lab.prepare_for_xdp(&["lb1", "lb2"]).unwrap();
             }
         };
-        with_data_path(data_path, || System::start_cluster(column, 1, prepare))
+        with_data_path(data_path, || System::start_cluster(column, binary, 1, prepare))
     }
 
-    /// Starts HAProxy or nginx on a host that has the VIP as a local address.
+    /// Starts another proxy on a host that has the VIP as a local address.
     pub fn start_peer(column: Column, site_count: usize, certificate_pem: &str) -> Result<System> {
         let lab = Lab::build(&StandardTopology::default().into())?;
         lab.host("lb1").add_address(SERVICE_SEGMENT, vip(0), 32)?;
@@ -64,22 +64,22 @@ impl System {
         let sites = Sites { count: site_count, certificate: &certificate, backend: backend_address(&lab) };
         let mut processes = match column {
             Column::Nginx => peers::start_nginx(&lab, &sites)?,
-            _ => peers::start_haproxy(&lab, &sites, column == Column::HaproxyWithRetry)?,
+            Column::Caddy => peers::start_caddy(&lab, &sites)?,
+            Column::Traefik => peers::start_traefik(&lab, &sites)?,
+            _ => peers::start_haproxy(&lab, "lb1", &sites, column == Column::HaproxyWithRetry)?,
         };
         let proxy_pids = processes.iter().map(Process::pid).collect();
         let log = processes[0].log_path().to_owned();
         processes.extend(start_web_server(&lab)?);
-        for address in [SocketAddr::new(vip(0), 443), sites.backend] {
-            wait_for(&format!("{address} to accept connections"), CLUSTER_STATE_WAIT_TIMEOUT, || {
-                let connect = || TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT);
-                let describe = |error| format!("{error}\n{}", fs::read_to_string(&log).unwrap_or_default());
-                lab.host("client").run_in_namespace(connect).map_err(describe)
-            })?;
-        }
+        let url: String = format!("https://{}/", host_name(site_count - 1));
+        wait_for(&format!("a response from {url}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+            http_service::curl_from_host(lab.host("client"), &certificate, vip(0), &url, &["--fail"])
+                .map_err(|error| format!("{error}\n{}", fs::read_to_string(&log).unwrap_or_default()))
+        })?;
         Ok(System {
             column,
             site_count,
-            proxy_pids,
+            cpu_meter: CpuMeter { proxy_pids, daemon_pids: Vec::new() },
             _processes: processes,
             network: Network::Peer(Box::new(lab)),
         })
@@ -94,7 +94,7 @@ impl System {
         let before = http_service::all_proxy_pids(bed);
         bed.cluster.cli_expect_success("wit", &["service", "set", "*", "allow=@country", "--yes"]).unwrap();
         http_service::wait_until_proxies_are_replaced(bed, &before);
-        self.proxy_pids = http_service::proxy_pids(bed, &bed.wait_for_owner());
+        self.cpu_meter.proxy_pids = http_service::proxy_pids(bed, &bed.wait_for_owner());
         self
     }
 
@@ -109,43 +109,41 @@ impl System {
         self.lab().dir().join(CERTIFICATE_FILE)
     }
 
-    /// Returns the CPU time that HAProxy or nginx has used, in user space and in the kernel.
-    pub fn proxy_cpu_time(&self) -> Result<Duration> {
-        cpu_time(&self.proxy_pids)
-    }
-
     fn start_cluster(
         column: Column,
+        binary: Option<&str>,
         site_count: usize,
         prepare: impl FnOnce(&mut TestBed),
     ) -> Result<System> {
+        let binary: Option<PathBuf> = binary.map(std::path::absolute).transpose()?;
+        let has_retries: bool = !matches!(column, Column::OwnWithoutRetries | Column::BaselineWithoutRetries);
         let mut backend = Ok(Vec::new());
         let prepare = |bed: &mut TestBed| {
+            binary.into_iter().for_each(|path| bed.cluster.set_binary(path));
             prepare(bed);
             backend = start_web_server(&bed.cluster.lab);
         };
-        let (mut bed, _) =
-            http_service::start_cluster(&["*.example.com"], prepare, |lab| cluster_config(lab, site_count));
+        let (mut bed, _) = http_service::start_cluster(&["*.example.com"], prepare, |lab| {
+            cluster_config(lab, site_count, has_retries)
+        });
         // The monitor inspects every frame, and the labs of the peers have none.
         bed.stop_vip_monitor();
         let proxy_pids = http_service::proxy_pids(&bed, &bed.wait_for_owner());
+        let daemon_pids: Vec<i32> = ["lb1", "lb2"].map(|node| bed.cluster.node_process(node).pid()).into();
         Ok(System {
             column,
             site_count,
-            proxy_pids,
+            cpu_meter: CpuMeter { proxy_pids, daemon_pids },
             _processes: backend?,
             network: Network::Cluster(Box::new(bed)),
         })
     }
 }
 
-fn backend_address(lab: &Lab) -> SocketAddr {
-    SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), SERVER_PORT)
-}
-
 /// Returns each site with and without TLS, and services in the modes `tcp` and `nat`. Like the peers, they
 /// have no health checks.
-fn cluster_config(lab: &Lab, site_count: usize) -> ClusterConfigBuilder {
+fn cluster_config(lab: &Lab, site_count: usize, has_retries: bool) -> ClusterConfigBuilder {
+    let retries: &str = if has_retries { "" } else { "retries = 0" };
     let service = |name: &str, port: u16, mode: &'static str, extra_toml: String| Service {
         backends: vec![("be1".to_owned(), backend_address(lab))],
         health_toml: "type = \"none\"".to_owned(),
@@ -155,7 +153,11 @@ fn cluster_config(lab: &Lab, site_count: usize) -> ClusterConfigBuilder {
     let mut config = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for site in 0..site_count {
         for (scheme, port) in [("http", 80), ("https", 443)] {
-            let keys = format!("[service.http]\nhosts = [\"{}\"]\ntls = {}", host_name(site), port == 443);
+            let keys = format!(
+                "[service.http]\nhosts = [\"{}\"]\ntls = {}\n{retries}",
+                host_name(site),
+                port == 443
+            );
             config = config.with_service(service(&format!("{scheme}{site}"), port, "http", keys));
         }
     }

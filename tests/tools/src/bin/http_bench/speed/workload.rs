@@ -60,6 +60,7 @@ pub enum Workload {
     HttpsFile,
     /// HTTP through mode `tcp`.
     Tcp,
+    TcpClose,
     TcpFile,
 }
 
@@ -78,7 +79,7 @@ impl Workload {
             command.args(["-c", CONCURRENT_CONNECTIONS, "-H", &format!("Host: {host}")]);
             command.args([
                 "-H",
-                if matches!(self, Workload::Close | Workload::NatClose) {
+                if matches!(self, Workload::Close | Workload::NatClose | Workload::TcpClose) {
                     "Connection: close"
                 } else {
                     "Connection: keep-alive"
@@ -102,7 +103,7 @@ impl Workload {
             Workload::File => ("http", 80, FILE_PATH),
             Workload::HttpsFile => ("https", 443, FILE_PATH),
             Workload::NatClose => ("http", NAT_PORT, PAGE_PATH),
-            Workload::Tcp => ("http", TCP_PORT, PAGE_PATH),
+            Workload::Tcp | Workload::TcpClose => ("http", TCP_PORT, PAGE_PATH),
             Workload::TcpFile => ("http", TCP_PORT, FILE_PATH),
         };
         format!("{scheme}://{}:{port}{path}", vip(0))
