@@ -332,6 +332,7 @@ impl RaftThread {
                     self.last_write_seq = write.seq;
                     self.store_writer.write(write);
                 }
+                Output::PrepareSnapshot(snapshot) => self.store_writer.prepare_snapshot(snapshot),
                 Output::RequestDone { ticket, result } => {
                     if let Some(answer) = self.reply_channels.remove(&ticket) {
                         let result = match (self.write_error(), result) {

@@ -7,6 +7,7 @@ use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender};
 use komainu_protocol::raft::StoreWrite;
+use raft::eraftpb::Snapshot;
 
 use super::critical_threads::{AbortOnPanic, raise_thread_priority};
 use super::event::Event;
@@ -20,6 +21,7 @@ const MAX_WRITE_BATCH: usize = 256;
 /// A task for the store thread.
 enum Job {
     Write(Box<StoreWrite>),
+    PrepareSnapshot(Box<Snapshot>),
     TestDisk,
 }
 
@@ -47,6 +49,11 @@ impl StoreWriter {
         let _ = self.write_queue.send(Job::Write(Box::new(write)));
     }
 
+    /// Queues the preparation of a snapshot. It has no result.
+    pub(super) fn prepare_snapshot(&self, snapshot: Snapshot) {
+        let _ = self.write_queue.send(Job::PrepareSnapshot(Box::new(snapshot)));
+    }
+
     /// Queues a test write. Its result is reported as [`Event::DiskTested`].
     pub(super) fn test_disk(&self) {
         let _ = self.write_queue.send(Job::TestDisk);
@@ -66,15 +73,24 @@ fn run_store_thread(mut store: Box<dyn Store>, queue: &Receiver<Job>, events: &E
     raise_thread_priority();
     while let Ok(first) = queue.recv() {
         let (mut group, mut has_test) = (Vec::new(), false);
+        let mut snapshot_to_prepare: Option<Box<Snapshot>> = None;
         for job in std::iter::once(first).chain(queue.try_iter().take(MAX_WRITE_BATCH - 1)) {
             match job {
-                Job::Write(write) => group.push(*write),
+                Job::Write(write) => {
+                    // A preparation is useless once the disk has fallen so far behind.
+                    snapshot_to_prepare.take_if(|_| write.snapshot.is_some());
+                    group.push(*write);
+                }
+                Job::PrepareSnapshot(snapshot) => snapshot_to_prepare = Some(snapshot),
                 Job::TestDisk => has_test = true,
             }
         }
         // Sending fails only after the Raft thread has exited, when the result is no longer needed.
         if !group.is_empty() {
             let _ = events.send(Event::WriteCompleted(write_batch(store.as_mut(), group)));
+        }
+        if let Some(snapshot) = snapshot_to_prepare {
+            store.prepare_snapshot(*snapshot);
         }
         if has_test {
             let _ = events.send(Event::DiskTested(store.test_write()));

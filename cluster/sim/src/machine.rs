@@ -15,6 +15,7 @@ use komainu_protocol::store::{MemoryStore, Store};
 use komainu_state::api::{LeaseUpdate, NodeIdentity, SelfHealth};
 use komainu_state::time::Instant;
 use komainu_state::timing::{ABSENCE_TIMEOUT, Timing};
+use raft::eraftpb::Snapshot;
 
 use super::event::IncomingMessage;
 use super::flow_sync::FlowSyncState;
@@ -138,6 +139,8 @@ pub struct Process {
     pub pending_writes: VecDeque<(StoreWrite, SimTime)>,
     /// Whether a write has failed. The store then rejects all later writes of this process.
     pub has_store_failed: bool,
+    /// The newest snapshot that the store was told to prepare, and the time of that request.
+    pub prepared_snapshot: Option<(Snapshot, SimTime)>,
     /// The last good state that is being saved.
     pub pending_last_good_state: Option<StateCopy>,
     /// The Raft log index of the newest forwarding tables that were scheduled for installation.
@@ -277,6 +280,7 @@ impl Machine {
             flow_sync: None,
             pending_writes: VecDeque::new(),
             has_store_failed: false,
+            prepared_snapshot: None,
             pending_last_good_state: None,
             newest_forwarding_tables_log_index: 0,
             applied_log_index: 0,

@@ -150,6 +150,12 @@ impl World {
                 self.schedule_event(at, Event::WriteCompleted { node, generation, write_seq: number });
                 Ok(())
             }
+            Output::PrepareSnapshot(snapshot) => {
+                if let Some(p) = &mut self.machine(node).process {
+                    p.prepared_snapshot = Some((snapshot, t));
+                }
+                Ok(())
+            }
             Output::RequestDone { ticket, result } => {
                 self.record_result(node, ticket, result.as_ref().ok());
                 let generation = self.machine(node).process_generation;

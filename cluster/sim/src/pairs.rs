@@ -247,7 +247,8 @@ mod tests {
     use std::sync::Mutex;
 
     use komainu_protocol::consensus::Request;
-    use komainu_state::timing::Timing;
+    use komainu_protocol::raft::SnapshotData;
+    use komainu_state::timing::{Profile, Timing};
 
     use super::super::cli::for_each_seed;
     use super::super::plan::FIRST_TWO_NODE_SEED;
@@ -313,7 +314,11 @@ mod tests {
     const MAX_FAILOVER_TIME: SimTime = PEER_TIMEOUT + 100 * MS;
 
     fn form_pair(seed: u64, policy: TwoNodePartitionPolicy) -> World {
-        let mut w = World::new(seed, &[Role::Balancer, Role::Balancer], Timing::default());
+        form_pair_with_timing(seed, policy, Timing::default())
+    }
+
+    fn form_pair_with_timing(seed: u64, policy: TwoNodePartitionPolicy, timing: Timing) -> World {
+        let mut w = World::new(seed, &[Role::Balancer, Role::Balancer], timing);
         w.verbose = true;
         w.configure_pair(policy);
         (1..=2).for_each(|id| w.start_node(id).unwrap());
@@ -372,7 +377,7 @@ mod tests {
 
     /// The disks are so slow that a write takes longer than the election timeout.
     #[test]
-    fn pair_failover_takes_three_disk_writes() {
+    fn pair_failover_takes_two_disk_writes() {
         for fsync in [60, 200, 1_000] {
             for seed in 0..10 {
                 let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
@@ -387,14 +392,93 @@ mod tests {
                     transcript_text(&w)
                 );
                 let after = (w.now - cut) / MS;
-                // The three disk writes are the switch to standalone mode, the node's vote and the
+                // The first write is the switch to standalone mode. The second has the node's vote and the
                 // group assignment.
                 assert!(
-                    after * MS <= MAX_FAILOVER_TIME + 3 * fsync * MS,
+                    after * MS <= MAX_FAILOVER_TIME + 2 * fsync * MS,
                     "seed {seed}, {fsync} ms: {after} ms\n{}",
                     transcript_text(&w)
                 );
             }
+        }
+    }
+
+    /// The snapshot file takes two of the four disk syncs of a takeover, so it is written during the wait.
+    #[test]
+    fn survivor_prepares_its_first_snapshot_while_it_waits_for_the_peer() {
+        for (profile, seed) in Profile::ALL.into_iter().flat_map(|p| (0..10).map(move |seed| (p, seed))) {
+            let timing = profile.timing();
+            let mut w = form_pair_with_timing(seed, TwoNodePartitionPolicy::Availability, timing);
+            w.run_for(3_000 * MS).unwrap();
+            let leader = w.leader().unwrap();
+            let survivor = if seed % 2 == 0 { leader } else { 3 - leader };
+            assert_eq!(w.node_process(survivor).unwrap().prepared_snapshot, None, "the pair is healthy");
+            w.power_off(3 - survivor);
+            assert!(w.run_until(w.now + 5_000 * MS, |w| w.is_standalone(survivor)).unwrap());
+            let process = w.node_process(survivor).unwrap();
+            let written = process.pending_writes.back().and_then(|(write, _)| write.snapshot.as_ref());
+            let (prepared, prepared_at) = process.prepared_snapshot.as_ref().expect("a prepared snapshot");
+            assert!(written == Some(prepared), "{profile:?}, seed {seed}: {}", transcript_text(&w));
+            let half_probe = pair::network_probe_duration(&timing).as_nanos() as SimTime / 2;
+            assert!(w.now - prepared_at >= half_probe, "{profile:?}, seed {seed}");
+            let heard_at =
+                process.lease_core.lock().gossip().last_heartbeat_at(NodeId(3 - survivor)).unwrap();
+            let silence = w.machines[&survivor].clock_at_sim_time(w.now).duration_since(heard_at);
+            assert!(silence >= timing.max_election_timeout, "{profile:?}, seed {seed}: {silence:?}");
+        }
+    }
+
+    /// Only two short steps follow the wait for the peer: the first write of the timeline, during which the
+    /// delay before the election runs, and the write that assigns the group.
+    #[test]
+    fn election_delay_overlaps_the_first_write_of_standalone_mode() {
+        const WRITE_TIME: SimTime = 6 * MS;
+        for seed in 0..10 {
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
+            w.machine(3 - owner).fsync_duration_override = Some(WRITE_TIME);
+            w.power_off(owner);
+            assert!(w.run_until(w.now + 1_000 * MS, |w| w.is_standalone(3 - owner)).unwrap());
+            let is_assigned = |w: &World| {
+                let state = w.node_process(3 - owner).unwrap().raft_core.applied_state();
+                state.group(TEST_GROUP_ID).unwrap().owner == Some(NodeId(3 - owner))
+            };
+            let deadline = w.now + 2 * WRITE_TIME + MS;
+            assert!(w.run_until(deadline, is_assigned).unwrap(), "seed {seed}: {}", transcript_text(&w));
+        }
+    }
+
+    #[test]
+    fn state_that_changes_after_the_preparation_gets_a_new_snapshot() {
+        for seed in 0..10 {
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
+            w.run_for(3_000 * MS).unwrap();
+            let leader = w.leader().unwrap();
+            let revision = w.node_process(leader).unwrap().raft_core.applied_state().revision;
+            w.power_off(3 - leader);
+            let has_prepared = |w: &World| w.node_process(leader).unwrap().prepared_snapshot.is_some();
+            assert!(w.run_until(w.now + PEER_TIMEOUT, has_prepared).unwrap());
+            w.submit_config_change(leader, 2).unwrap();
+            assert!(w.run_until(w.now + 1_000 * MS, |w| w.is_standalone(leader)).unwrap());
+            let process = w.node_process(leader).unwrap();
+            let written = process.pending_writes.back().and_then(|(write, _)| write.snapshot.as_ref());
+            let state = SnapshotData::decode(&written.unwrap().data).unwrap().cluster_state;
+            assert!(state.revision > revision, "seed {seed}: {}", transcript_text(&w));
+        }
+    }
+
+    #[test]
+    fn prepared_snapshot_has_no_effect_if_the_peer_returns() {
+        for seed in 0..10 {
+            let mut w = form_pair(seed, TwoNodePartitionPolicy::Availability);
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
+            w.split_pair();
+            let has_prepared = |w: &World| w.node_process(3 - owner).unwrap().prepared_snapshot.is_some();
+            assert!(w.run_until(w.now + PEER_TIMEOUT, has_prepared).unwrap(), "{}", transcript_text(&w));
+            w.restore_links();
+            let has_split = w.run_until(w.now + 2_000 * MS, |w| w.is_standalone(1) || w.is_standalone(2));
+            assert!(!has_split.unwrap(), "{}", transcript_text(&w));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(owner), "{}", transcript_text(&w));
         }
     }
 

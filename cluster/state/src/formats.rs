@@ -92,6 +92,11 @@ pub(super) static STATE_KEYS_BY_FORMAT: LazyLock<JsonKeysByFormatVersion> = Lazy
     ])
 });
 
+/// Parses the lists of keys for commands now, which spares the first command a few milliseconds.
+pub fn load_command_keys() {
+    LazyLock::force(&COMMAND_KEYS_BY_FORMAT);
+}
+
 impl AllowedJsonKeys {
     /// Parses a list of JSON key paths, one per line. The allowed enum values may follow each path.
     fn parse(text: &'static str) -> AllowedJsonKeys {

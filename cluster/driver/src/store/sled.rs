@@ -4,7 +4,7 @@
 //! data_dir/lock                 locked while a process uses the directory
 //! data_dir/reserve              disk space that is set aside for writes to a full disk
 //! data_dir/store/log/           sled: Raft ID, hard state, log entries, snapshot reference
-//! data_dir/store/snapshot-<n>   snapshots, each written once
+//! data_dir/store/snapshot-<n>   snapshots; only the one that the log refers to counts
 //! data_dir/store/written        sequence number of the latest synced write
 //! data_dir/store/node           ID of the node that created the store, readable without the lock
 //! data_dir/store/release        version that last used the store, for an older release's error
@@ -89,6 +89,8 @@ pub struct SledStore {
     stored_entries: VecDeque<StoredEntry>,
     /// Number of the current snapshot file, or 0 before the first snapshot.
     snapshot_file_number: u64,
+    /// The snapshot that is already synced in the file with the next number, and that file's checksum.
+    prepared_snapshot: Option<(Snapshot, u32)>,
     /// The replication format of the current snapshot, or 0 before the first snapshot.
     snapshot_format: u8,
     /// See [`SledStore::required_format`].
@@ -172,8 +174,12 @@ pub fn open(data_dir: &Path) -> Result<OpenedStore, StoreError> {
 
 /// Records which node created the store. Only `creator_node_id` reads the file, so a failure is ignored
 /// and the next start retries.
-fn record_creator_node_id(dir: &Path, raft_id: RaftId) {
-    let _ = fs::write(dir.join(CREATOR_NODE_FILE_NAME), format!("{}\n", raft_id.node().0));
+fn record_creator_node_id(data_dir: &Path, raft_id: RaftId) {
+    // Overwriting a file can wait for the disk, and a failover waits for this write.
+    if creator_node_id(data_dir) != Some(raft_id.node()) {
+        let path: PathBuf = data_dir.join("store").join(CREATOR_NODE_FILE_NAME);
+        let _ = fs::write(path, format!("{}\n", raft_id.node().0));
+    }
 }
 
 fn lock_data_dir(data_dir: &Path) -> Result<Flock<File>, StoreError> {
@@ -225,10 +231,8 @@ impl VerifiedSledDatabase {
             last_write_seq_file: written,
             restored_state: restored,
         } = self;
-        if let Some(restored) =
-            restored.as_ref().filter(|r| creator_node_id(data_dir) != Some(r.raft_id.node()))
-        {
-            record_creator_node_id(&dir, restored.raft_id);
+        if let Some(restored) = &restored {
+            record_creator_node_id(data_dir, restored.raft_id);
         }
         let disk_reserve = DiskReserve::open(data_dir);
         disk_reserve.refill();
@@ -246,6 +250,7 @@ impl VerifiedSledDatabase {
             db_file,
             stored_entries,
             snapshot_file_number: snapshot_number,
+            prepared_snapshot: None,
             fsynced_sled_blob_files: BTreeSet::new(),
             restored_state: restored,
             last_write_seq: sequence,
@@ -537,6 +542,16 @@ impl Store for SledStore {
         result
     }
 
+    /// Writes the next snapshot file, to which nothing refers yet. If that fails, the write that carries
+    /// the snapshot tries again and reports the error.
+    fn prepare_snapshot(&mut self, snapshot: Snapshot) {
+        // After a failed write, the log on disk may already refer to the next file.
+        if self.write_error.is_none() {
+            let checksum: Option<u32> = self.write_next_snapshot_file(&snapshot).ok();
+            self.prepared_snapshot = checksum.map(|checksum| (snapshot, checksum));
+        }
+    }
+
     /// Writes the file `written` again. That needs no free space.
     fn test_write(&mut self) -> Result<(), StoreError> {
         let file = &self.last_write_seq_file;
@@ -588,7 +603,7 @@ impl SledStore {
         }
         if let Some(snapshot) = &write.snapshot {
             let checksum = self
-                .write_snapshot(snapshot, self.snapshot_file_number + 1)
+                .write_next_snapshot_file(snapshot)
                 .map_err(|e| io_error(&data_dir, "writing a snapshot", &e))?;
             put(
                 &mut batch,
@@ -624,7 +639,7 @@ impl SledStore {
             self.unmerged_files.retain(unmerged);
         }
         if let Some(raft_id) = write.raft_id {
-            record_creator_node_id(&self.store_dir, raft_id);
+            record_creator_node_id(&self.data_dir, raft_id);
         } else if write.erase_store {
             let _ = fs::remove_file(self.store_dir.join(CREATOR_NODE_FILE_NAME));
         }
@@ -674,9 +689,15 @@ impl SledStore {
         Ok(())
     }
 
-    fn write_snapshot(&self, snapshot: &Snapshot, number: u64) -> io::Result<u32> {
+    /// Writes and syncs the next snapshot file, unless it was prepared with this snapshot. Returns its checksum.
+    fn write_next_snapshot_file(&mut self, snapshot: &Snapshot) -> io::Result<u32> {
+        if let Some((prepared, checksum)) = self.prepared_snapshot.take()
+            && prepared == *snapshot
+        {
+            return Ok(checksum);
+        }
         let bytes = snapshot.encode_to_vec();
-        let path = snapshot_path(&self.store_dir, number);
+        let path = snapshot_path(&self.store_dir, self.snapshot_file_number + 1);
         replace_file(&path, &bytes, 0o600)?;
         Ok(record::checksum(SNAPSHOT_KEY, &bytes))
     }

@@ -1,6 +1,7 @@
 //! Tests of the in-memory and on-disk stores.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use komainu_protocol::raft::{RaftId, RestoredStore, StateCopy, StoreWrite};
@@ -83,6 +84,41 @@ fn erased_store_is_empty_and_reusable() {
     disk.write(&initial_write()).expect("writes");
     drop(disk);
     assert_eq!(reopen_store(dir.path()).1.raft_id, RaftId(0x1_0001));
+}
+
+#[test]
+fn prepared_snapshot_file_is_used_only_for_an_equal_snapshot() {
+    let prepared = test_snapshot(5, 2, 100).unwrap();
+    for written in [prepared.clone(), test_snapshot(5, 2, 101).unwrap(), test_snapshot(5, 3, 100).unwrap()] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut store = open(dir.path()).expect("opens").store;
+        store.write(&initial_write()).expect("writes");
+        store.prepare_snapshot(prepared.clone());
+        let path = dir.path().join("store/snapshot-2");
+        let prepared_file = fs::File::open(&path).expect("the file is prepared");
+        store.write(&StoreWrite { snapshot: Some(written.clone()), ..initial_write() }).expect("writes");
+        let is_same_file = prepared_file.metadata().unwrap().ino() == fs::metadata(&path).unwrap().ino();
+        assert_eq!(is_same_file, written == prepared);
+        drop(store);
+        assert_eq!(reopen_store(dir.path()).1.snapshot, written);
+    }
+}
+
+#[test]
+fn prepared_snapshot_does_not_change_the_store() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut store = open(dir.path()).expect("opens").store;
+    store.write(&initial_write()).expect("writes");
+    store.prepare_snapshot(test_snapshot(5, 2, 100).unwrap());
+    store.write(&log_append_write(vec![test_log_entry(1, 1, 10)])).expect("writes");
+    drop(store);
+    let (mut store, restored) = reopen_store(dir.path());
+    assert_eq!(indexes_and_terms(&restored), [(1, 1)]);
+    assert_eq!(Some(restored.snapshot), initial_write().snapshot);
+    // The next snapshot replaces the file that was left behind.
+    store.write(&StoreWrite { snapshot: test_snapshot(1, 1, 20), ..initial_write() }).expect("writes");
+    drop(store);
+    assert_eq!(Some(reopen_store(dir.path()).1.snapshot), test_snapshot(1, 1, 20));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use komainu_proto::domain::NodeId;
 use komainu_state::api::NodeIdentity;
 use komainu_state::time::Instant;
 use komainu_state::{Command, CommandOutcome, Rejection};
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, Snapshot};
 
 use crate::raft::{StateCopy, StoreWrite};
 
@@ -121,6 +121,9 @@ pub enum Output {
     },
     /// Writes to the store. Call [`super::RaftStateMachine::handle_writes_persisted`] afterwards.
     Persist(StoreWrite),
+    /// Passes a snapshot to [`crate::store::Store::prepare_snapshot`] after the queued writes. Nothing
+    /// waits for this.
+    PrepareSnapshot(Snapshot),
     /// Reports the result of a request.
     RequestDone {
         /// The request that has completed.

@@ -145,9 +145,14 @@ impl Campaign {
 
     /// Restarts the election timeout once a term or vote is on disk, so that a slow disk write does
     /// not shorten the wait for the other nodes' responses.
-    pub(super) fn handle_vote_persisted(&mut self, replica: &Replica) {
+    ///
+    /// After the first write of a timeline, only a node that is in contact can respond. Without such a
+    /// node, the delay before the election has run during the write, and does not begin again.
+    pub(super) fn handle_vote_persisted(&mut self, replica: &Replica, solo: &StandaloneTracker) {
         let now = replica.now.monotonic;
+        let is_alone = || replica.lock_lease_state_machine().peers().all(|peer| !peer.alive);
         match replica.raft.raft.state {
+            StateRole::Follower if solo.campaign_immediately && is_alone() => {}
             StateRole::Candidate => {
                 let distance = replica.lock_lease_state_machine().gossip().distant_round_trip();
                 let written = now.duration_since(self.vote_tracker.vote_submitted_at);

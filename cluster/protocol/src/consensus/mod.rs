@@ -55,6 +55,7 @@
 //! | `bootstrap` | bootstrapping a new cluster |
 //! | `standalone`, `pair_status` | entering and leaving standalone mode |
 //! | `network_check` | the check that a balancer passes before it serves alone |
+//! | `new_timeline` | the first state of standalone mode, and the preparation of its snapshot |
 //! | `backend_loss` | the groups that a balancer without members and backends must not serve |
 //! | `silent_proxies` | when the proxy of an unreachable balancer is marked down |
 //! | `state_copies` | copies of the state outside the log, and offering them to the leader |
@@ -79,6 +80,7 @@ mod local_health;
 mod lost_entries;
 mod membership;
 mod network_check;
+mod new_timeline;
 mod pair_status;
 mod quorum_loss;
 mod raft_core;

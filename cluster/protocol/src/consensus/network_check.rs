@@ -73,6 +73,10 @@ impl NetworkCheck {
         self.claims.iter().map(|(group, (address, _))| (*group, *address)).collect()
     }
 
+    pub(super) fn is_probing(&self) -> bool {
+        self.probing_since.is_some()
+    }
+
     pub(super) fn is_withholding(&self) -> bool {
         self.is_withholding
     }

@@ -356,7 +356,7 @@ impl RaftStateMachine {
         let freed = replica.pending_writes.mark_persisted(number);
         let voted = had_unpersisted_vote && !replica.pending_writes.has_unpersisted_vote();
         if voted {
-            self.campaign.handle_vote_persisted(replica);
+            self.campaign.handle_vote_persisted(replica, &self.standalone_tracker);
         }
         if let Some(ready) = freed.raft_ready_number {
             replica.raft.on_persist_ready(ready);

@@ -476,10 +476,16 @@ impl Replica {
     /// Returns a snapshot of the current state and a new log that starts after it.
     pub(super) fn first_snapshot(&self, term: u64) -> (Snapshot, Log) {
         let snapshot = self.build_snapshot(self.applied_state.index, term);
-        let mut log = Log::new();
+        let log: Log = self.new_log_after(&snapshot);
+        (snapshot, log)
+    }
+
+    /// Returns a log without entries that starts after `snapshot`.
+    pub(super) fn new_log_after(&self, snapshot: &Snapshot) -> Log {
+        let mut log: Log = Log::new();
         log.install_snapshot(snapshot.clone());
         log.set_hard_state(self.hard_state.clone());
-        (snapshot, log)
+        log
     }
 
     /// Queues a write that initialises the store with this snapshot, and returns its sequence
@@ -502,15 +508,9 @@ impl Replica {
     }
 
     fn build_snapshot(&self, index: u64, term: u64) -> Snapshot {
-        let data =
-            SnapshotData { cluster_id: self.cluster_id, cluster_state: State::clone(&self.applied_state) }
-                .encode();
-        let mut snapshot = Snapshot { data, ..Snapshot::default() };
-        let meta = snapshot.mut_metadata();
-        meta.index = index;
-        meta.term = term;
-        meta.set_conf_state(self.conf_state.clone());
-        snapshot
+        let data: SnapshotData =
+            SnapshotData { cluster_id: self.cluster_id, cluster_state: State::clone(&self.applied_state) };
+        encode_snapshot(&data, index, term, self.conf_state.clone())
     }
 
     /// Switches to a new Raft id and a new log. `applied` is the index of the last applied entry.
@@ -565,6 +565,16 @@ impl Replica {
         }
         state
     }
+}
+
+/// Returns the Raft snapshot that has `data` and ends at the entry with this index and term.
+pub(super) fn encode_snapshot(data: &SnapshotData, index: u64, term: u64, conf_state: ConfState) -> Snapshot {
+    let mut snapshot: Snapshot = Snapshot { data: data.encode(), ..Snapshot::default() };
+    let meta = snapshot.mut_metadata();
+    meta.index = index;
+    meta.term = term;
+    meta.set_conf_state(conf_state);
+    snapshot
 }
 
 pub(super) fn new_raft(me: RaftId, log: Log, applied: u64) -> raft::Result<RawNode<Log>> {

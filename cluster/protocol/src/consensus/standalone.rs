@@ -15,17 +15,17 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, NodeId, Role};
+use komainu_state::Member;
 use komainu_state::rules::SafetyRule;
 use komainu_state::time::Instant;
-use komainu_state::{Member, StandaloneCause};
-use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState};
+use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, Entry, EntryType};
 
 use super::api::RequestError;
 use super::network_check::NetworkCheck;
+use super::new_timeline::TimelinePreparation;
 use super::pair_status::{OnlyVoterObstacle, TwoNodeClusterStatus};
 use super::quorum_loss;
 use super::replica::Replica;
@@ -44,6 +44,7 @@ const LOCK_OUT_NOTICE_LIFETIME: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct StandaloneTracker {
     pub(super) network_check: NetworkCheck,
+    pub(super) timeline_preparation: TimelinePreparation,
     /// The sequence number of the disk write that starts a new log history (timeline). The node
     /// does nothing in that timeline until the write is on disk.
     pub(super) standalone_start_write_seq: u64,
@@ -156,9 +157,9 @@ impl StandaloneTracker {
         let peer = peer_droppable_for_standalone_mode(replica);
         let lost_since = quorum_loss::wants_to_continue_since(replica)
             .filter(|_| !has_unapplied_change_of_policy(replica));
-        let needs_probe = must_probe
-            || lost_since.is_some()
-            || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
+        let silent_peer: Option<RaftId> = peer.filter(|peer| should_probe_service_network(replica, *peer));
+        self.prepare_timeline_during_probe(replica, silent_peer);
+        let needs_probe = must_probe || lost_since.is_some() || silent_peer.is_some();
         self.network_check.set_probing(replica, needs_probe);
         let must_enter = peer.is_some_and(|peer| self.may_enter_standalone(replica, peer))
             || lost_since.is_some_and(|since| {
@@ -166,6 +167,17 @@ impl StandaloneTracker {
             });
         self.publish_deferral(replica);
         must_enter
+    }
+
+    /// Prepares the next timeline while this node waits for `silent_peer`. The probe must be
+    /// running already, because a large state takes long to encode and would delay its start.
+    fn prepare_timeline_during_probe(&mut self, replica: &mut Replica, silent_peer: Option<RaftId>) {
+        let Some(peer) = silent_peer else { return self.timeline_preparation.discard() };
+        if self.network_check.is_probing()
+            && let Some(wait) = remaining_wait_for_peer(replica, peer)
+        {
+            self.timeline_preparation.prepare(replica, wait);
+        }
     }
 
     /// Stops withholding and deferring groups.
@@ -384,35 +396,11 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseStat
     due.into_iter().filter(|at| *at > replica.now.monotonic).min()
 }
 
-/// Starts a new Raft log history (timeline) in the replica's state, with this node as the only
-/// voter. Returns the timeline ID and this node's new Raft id.
-///
-/// The whole log is included. Every entry that a pair has committed is on both disks, even if this
-/// node does not know that it is committed. A node without a store starts from its copy of the state.
-pub(super) fn start_standalone_log_history(
-    replica: &mut Replica,
-    cause: StandaloneCause<'_>,
-) -> (u64, RaftId) {
-    let mut state = replica.state_with_unapplied_entries();
-    if let Some(copy) = replica.state_copies.best().filter(|_| replica.cluster_id == 0) {
-        (replica.cluster_id, state) = (copy.cluster_id, (*copy.state).clone());
-    }
-    // The voters change, so only the members give every node the same order.
-    let voters: BTreeSet<NodeId> =
-        state.members.iter().map(|m| m.node.id).chain(replica.voters().map(RaftId::node)).collect();
-    let known = replica.lock_lease_state_machine().leader_status().highest_known_term();
-    let known = known.max(replica.raft.raft.term).max(state.timeline);
-    let node = replica.raft_id.node();
-    let place = voters.iter().take_while(|id| **id < node).count();
-    let timeline = pair::next_standalone_raft_term(known, place as u64, voters.len() as u64);
-    let me = RaftId::new(node, replica.derive_raft_id_random_part(timeline));
-    state.enter_standalone(timeline, replica.own_member_entry(me), cause, replica.now.unix_time_ms);
-    tracing::warn!(timeline, ?cause, ?voters, "this node enters standalone mode");
-    replica.conf_state = ConfState { voters: vec![me.0], ..ConfState::default() };
-    replica.hard_state = HardState { term: timeline - 1, vote: raft::INVALID_ID, commit: state.index };
-    replica.busy_records.observe_snapshot(&state, replica.now.monotonic);
-    replica.applied_state = Arc::new(state);
-    (timeline, me)
+/// Returns how much longer this node waits for an unreachable peer, or `None` if the wait is over.
+fn remaining_wait_for_peer(replica: &Replica, peer: RaftId) -> Option<Duration> {
+    let lease_core = replica.lock_lease_state_machine();
+    let unreachable_time: Duration = voter_unreachable_duration(replica, &lease_core, peer)?;
+    pair::peer_loss_timeout(&replica.config.timing).checked_sub(unreachable_time)
 }
 
 /// Returns whether this node should probe the service network for VIPs that an unreachable peer

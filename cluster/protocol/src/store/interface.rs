@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use komainu_state::formats;
+use raft::eraftpb::Snapshot;
 
 use crate::raft::{RestoredStore, StateCopies, StoreWrite};
 
@@ -26,6 +27,10 @@ pub trait Store: Send {
     /// The write failed or may not be on disk. The store then rejects all further writes: its
     /// contents after a restart are unknown, so the node must not vote or acknowledge anything.
     fn write(&mut self, write: &StoreWrite) -> Result<(), StoreError>;
+
+    /// Does in advance part of the work of a write with this snapshot, which may never come. The contents
+    /// of the store stay as they are, even after a failure.
+    fn prepare_snapshot(&mut self, _snapshot: Snapshot) {}
 
     /// Makes a small synced write beside the store's contents. A failure does not affect later writes.
     ///

@@ -7,12 +7,13 @@ use komainu_proto::domain::NodeId;
 use komainu_state::rules::SafetyRule;
 use komainu_state::{StandaloneCause, State, Timers};
 use raft::StateRole;
-use raft::eraftpb::{ConfState, HardState};
+use raft::eraftpb::{ConfState, HardState, Snapshot};
 
 use super::RaftStateMachine;
 use crate::consensus::api::Output;
 use crate::consensus::bootstrap::{self, BootstrapNodeElection};
-use crate::consensus::standalone::{self, StandaloneTracker};
+use crate::consensus::new_timeline::NewTimeline;
+use crate::consensus::standalone::StandaloneTracker;
 use crate::consensus::state_copies;
 use crate::consensus::transfer::LeadershipTransfer;
 use crate::director::OwnershipDirector;
@@ -55,9 +56,12 @@ impl RaftStateMachine {
         let was_owner = self.replica.applied_state.groups.iter().any(|group| group.owner == node);
         self.replica.lock_lease_state_machine().set_owned_group_before_timeline(was_owner);
         self.standalone_tracker.network_check.set_probing(&mut self.replica, false);
-        let (timeline, me) = standalone::start_standalone_log_history(&mut self.replica, cause);
+        let (new_timeline, snapshot): (NewTimeline, Snapshot) =
+            self.standalone_tracker.timeline_preparation.finish(&self.replica, cause);
+        let (timeline, me): (u64, RaftId) = (new_timeline.term, new_timeline.raft_id);
+        new_timeline.start(&mut self.replica, cause);
         self.replica.lock_lease_state_machine().reserve_timeline(timeline);
-        let (snapshot, log) = self.replica.first_snapshot(timeline - 1);
+        let log: Log = self.replica.new_log_after(&snapshot);
         self.restart_with_log(me, log, self.replica.applied_state.index);
         let number = self.replica.persist_first_snapshot(snapshot);
         self.standalone_tracker.prepare_standalone_log_history(&self.replica, timeline, number);
