@@ -70,7 +70,7 @@ impl AddressLists {
     }
 
     /// Returns whether the `allow` key of `service` names only lists, and they have no network from which a client
-    /// could reach the service. Such a service admits nobody.
+    /// could reach the service. Such a service denies all clients.
     pub(crate) fn leaves_allow_empty(&self, service: &Service) -> bool {
         // A trusted proxy can report clients of either family.
         let trusts_proxies: bool = service

@@ -16,7 +16,7 @@ const MAX_INTRANET_PREFIX_LEN_IPV6: u8 = 56;
 /// The most lookups for one service. Beyond them the service counts as open, so that large lists delay no status.
 const MAX_LOOKUPS: usize = 10_000;
 
-/// The reason why a service admits nobody.
+/// The reason why a service denies all clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closure {
     /// `allow` names only lists, and they have no network from which a client could reach the service.
@@ -32,7 +32,7 @@ pub enum Closure {
 }
 
 impl Closure {
-    /// Returns why `service` admits nobody.
+    /// Returns why `service` denies all clients.
     pub fn find(service: &Service, lists: &AddressLists) -> Option<Closure> {
         let http = service.http.as_ref();
         let http_proxies: &[NetworkEntry] = http.map_or(&[], |http| &http.forwarded_from);

@@ -43,7 +43,7 @@ fn list_is_edited_and_cannot_be_deleted_while_it_is_in_use() {
     assert_contains(&site.run("lb1", 1, "address-list remove ofice 10.2.0.7"), &["office"]);
     assert_eq!(site.run("lb1", 0, "address-list show office 10.1.0.7"), "10.0.0.0/8\n10.1.0.7\n");
     let emptied: String = site.run("lb1", 0, "address-list remove office 10.0.0.0/8 10.1.0.7");
-    assert_contains(&emptied, &["warning", "admits nobody"]);
+    assert_contains(&emptied, &["warning", "denies all clients"]);
     assert_eq!(
         site.json("lb1", "address-list list")[0]["uses"],
         json!([{ "service": "web", "key": "allow" }])

@@ -108,9 +108,9 @@ catalogue! {
             => "HAProxy variables are not expanded here, so the value is sent literally",
             "use a fixed value, or a custom line in http.haproxy";
 
-        /// The access rules of a service admit no client.
+        /// The access rules of a service deny all clients.
         NobodyAdmitted "nobody_admitted" Warning [service] { service: String, reason: String, remedy: String }
-            => format!("the service admits nobody: {reason}"),
+            => format!("the service denies all clients: {reason}"),
             remedy.clone();
 
         /// `allow` names a proxy of `forwarded_from`, although it applies to the visitors behind that proxy.

@@ -701,11 +701,11 @@ catalogue! {
                  invalid."),
             "The node's log names the invalid HAProxy line. Correct or remove that line.";
 
-        /// The access rules of a service admit no client.
+        /// The access rules of a service deny all clients.
         ///
         /// Correct `allow` or `deny`. To admit only a CDN, set `forwarded_only` instead of listing the CDN in `allow`.
         ServiceAdmitsNobody "service_admits_nobody" Warning [service] { service: String, reason: String, remedy: String }
-            => format!("Service {service} admits nobody: {reason}."),
+            => format!("Service {service} denies all clients: {reason}."),
             format!("Change the configuration: {remedy}.");
 
         /// The proxy is down on every reachable balancer.

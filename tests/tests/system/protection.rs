@@ -71,7 +71,7 @@ fn limits_serve_as_many_honest_visitors_as_haproxy() {
     streams_leave_capacity_for_pages(&sites);
     clients_behind_cdn_have_their_own_limits(&sites);
     site_behind_cdn_is_independent_of_its_neighbours(&sites);
-    site_that_admits_nobody_is_reported(&sites);
+    site_that_denies_all_clients_is_reported(&sites);
 }
 
 /// Requests 60 pictures at once over HTTP/2.
@@ -188,7 +188,7 @@ fn site_behind_cdn_is_independent_of_its_neighbours(sites: &Sites) {
     sites.run(&["visit", BEHIND_CDN.name]);
 }
 
-fn site_that_admits_nobody_is_reported(sites: &Sites) {
+fn site_that_denies_all_clients_is_reported(sites: &Sites) {
     let has_warning = |expected: bool| {
         let is_expected = |status: &Status| status.has_warning("service_admits_nobody") == expected;
         sites
@@ -199,7 +199,7 @@ fn site_that_admits_nobody_is_reported(sites: &Sites) {
     };
     has_warning(false);
     let output = sites.run(&["service", "set", BEHIND_CDN.name, &format!("allow={}", address(CDN)), "--yes"]);
-    assert!(output.contains("admits nobody") && output.contains("forwarded_only = true"), "{output}");
+    assert!(output.contains("denies all clients") && output.contains("forwarded_only = true"), "{output}");
     has_warning(true);
     sites.run(&["service", "set", BEHIND_CDN.name, "allow=203.0.113.0/24", "--yes"]);
     has_warning(false);

@@ -67,7 +67,7 @@ fn most_specific_network_decides_across_lists_and_deny_wins_a_tie() {
 }
 
 #[test]
-fn allow_without_a_usable_network_admits_nobody_and_warns() {
+fn allow_without_a_usable_network_denies_all_clients_and_warns() {
     for (listed, is_useless) in [("", true), ("2001:db8::/32", true), ("10.0.0.0/8", false)] {
         let mut m = TestStateMachine::with_backends_up();
         load(&mut m, "office", listed);

@@ -1,4 +1,4 @@
-//! Validates the keys that limit clients, and warns about a service that admits nobody.
+//! Validates the keys that limit clients, and warns about a service that denies all clients.
 
 use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::{Http, Service};
@@ -50,7 +50,7 @@ impl Validator<'_> {
 
     fn check_limit_prerequisites(&mut self, path: &FieldPath, http: &Http) {
         if http.forwarded_only && http.forwarded_from.is_empty() {
-            let reason = "without forwarded_from, the service would admit nobody";
+            let reason = "without forwarded_from, the service would deny all clients";
             let action = "list the networks of your CDN or proxy in forwarded_from, or remove this key";
             self.reject(&path.key("forwarded_only"), true, reason, action);
         }

@@ -14,7 +14,7 @@ use crate::api::review::list_update_warnings;
 const MAX_EXAMPLES: usize = 20;
 /// The same limit for an event and for the audit log.
 const MAX_LOGGED_EXAMPLES: usize = 3;
-/// The most services that get a warning because they admit nobody.
+/// The most services that get a warning because they deny all clients.
 const MAX_WARNED_SERVICES: usize = 20;
 
 pub(super) fn format_digest(networks: &NetworkSet) -> String {
@@ -69,7 +69,7 @@ fn count_with_examples(mut networks: impl Iterator<Item = Network>) -> (u32, Vec
     (count as u32, examples)
 }
 
-/// Warns about the services that name the list, and that would admit nobody.
+/// Warns about the services that name the list, and that would deny all clients.
 fn closed_service_warnings(state: &State, name: &str, lists_after: &AddressLists) -> Vec<FieldWarning> {
     let uses: Vec<AddressListUse<'_>> = state.address_list_uses();
     let naming: BTreeSet<&str> =

@@ -1,4 +1,4 @@
-//! The warning about a service whose access rules admit nobody.
+//! The warning about a service whose access rules deny all clients.
 
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Service;
@@ -6,7 +6,7 @@ use komainu_proto::network_entry::networks_in;
 use komainu_state::closed_service::Closure;
 use komainu_state::{AddressLists, State};
 
-/// Returns a warning for each service that admits nobody by mistake.
+/// Returns a warning for each service that denies all clients by mistake.
 pub(super) fn warnings(state: &State) -> impl Iterator<Item = Warning> + '_ {
     state.per_vip_states_by_service().filter_map(|vips| warning(&vips[0].config, &state.address_lists))
 }

@@ -34,27 +34,10 @@ struct Candidate<'a> {
 impl<'a> Candidate<'a> {
     /// Returns everything that decides whether a request reaches the service's backends.
     fn rules(&self) -> impl Ord + use<'a> {
-        let Http {
-            paths,
-            paths_ignore_case,
-            backend_path,
-            match_headers,
-            responses,
-            redirects,
-            redirect_to,
-            ..
-        } = self.http;
-        (
-            self.rank,
-            &self.service.name,
-            paths,
-            paths_ignore_case,
-            backend_path,
-            match_headers,
-            responses,
-            redirects,
-            redirect_to,
-        )
+        let http: &Http = self.http;
+        let routing = (self.rank, &http.paths, http.paths_ignore_case, &http.match_headers);
+        let treatment = (&http.backend_path, &http.responses, &http.redirects, &http.redirect_to);
+        (&self.service.name, routing, treatment)
     }
 
     fn responses(&self) -> impl Iterator<Item = FixedResponse<'a>> + use<'a> {
