@@ -66,6 +66,22 @@ impl Network {
         self.prefix_len <= other.prefix_len && self.contains(other.address)
     }
 
+    /// Returns the IPv4 network for which an IPv4-mapped network stands, and any other network unchanged.
+    pub fn to_canonical(self) -> Network {
+        match Network::MAPPED_IPV4.includes(&self) {
+            true => Network {
+                address: self.address.to_canonical(),
+                prefix_len: self.prefix_len - Network::MAPPED_IPV4.prefix_len,
+            },
+            false => self,
+        }
+    }
+
+    /// Returns whether this is an IPv6 network such as `::/0`, which has the IPv4-mapped addresses among others.
+    pub fn surrounds_mapped_ipv4(&self) -> bool {
+        self.includes(&Network::MAPPED_IPV4) && *self != Network::MAPPED_IPV4
+    }
+
     /// Returns the network of all addresses in the family of `address`.
     pub fn whole_family(address: IpAddr) -> Network {
         let address: IpAddr =

@@ -10,14 +10,7 @@ pub fn parse_network(text: &str) -> Option<Network> {
     let address: IpAddr = address.parse().ok()?;
     let longest = if address.is_ipv4() { 32 } else { 128 };
     let prefix_len = u8::try_from(length.map_or(Some(longest), prefix_length)?).ok()?;
-    let network = Network::containing_address(address, prefix_len)?;
-    match Network::MAPPED_IPV4.includes(&network) {
-        true => Network::containing_address(
-            address.to_canonical(),
-            prefix_len - Network::MAPPED_IPV4.prefix_len(),
-        ),
-        false => Some(network),
-    }
+    Network::containing_address(address, prefix_len).map(Network::to_canonical)
 }
 
 /// Parses a prefix length or a contiguous IPv4 netmask.

@@ -8,6 +8,7 @@ use komainu_proto::network::Network;
 use komainu_proto::network_entry::{self, NetworkEntry, lists_in, networks_in};
 use serde::{Deserialize, Serialize};
 
+use crate::closed_service::ipv6_network_that_denies_ipv4;
 use crate::network_set::NetworkSet;
 
 /// The maximum number of networks in all address lists together.
@@ -66,7 +67,8 @@ impl AddressLists {
 
     /// Returns whether the `allow` and `deny` keys of `service` let a client connect.
     pub fn allows_client(&self, service: &Service, client: IpAddr) -> bool {
-        service.allows_client(client, |name| self.search(name, client))
+        let is_family_denied: bool = client.is_ipv4() && ipv6_network_that_denies_ipv4(service).is_some();
+        !is_family_denied && service.allows_client(client, |name| self.search(name, client))
     }
 
     /// Returns whether the `allow` key of `service` names only lists, and they have no network from which a client

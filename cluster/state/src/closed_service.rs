@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::Service;
 use komainu_proto::network::Network;
-use komainu_proto::network_entry::NetworkEntry;
+use komainu_proto::network_entry::{NetworkEntry, networks_in};
 
 use crate::address_list::AddressLists;
 
@@ -125,6 +125,15 @@ pub(crate) fn allowed_http_proxy(service: &Service) -> Option<&NetworkEntry> {
     let proxies: &[NetworkEntry] = &service.http.as_ref()?.forwarded_from;
     let mut shared = service.allow.iter().filter(|entry| proxies.contains(entry));
     shared.find(|entry| entry.network().is_none_or(|network| !may_hold_visitors(network)))
+}
+
+/// Returns an IPv6 network in `deny` for which the proxy also denies all IPv4 clients. The data path does not, but a
+/// correction would open services that have been closed since an earlier release.
+pub(crate) fn ipv6_network_that_denies_ipv4(service: &Service) -> Option<Network> {
+    if !service.mode.is_proxied() || !service.allow.is_empty() {
+        return None;
+    }
+    networks_in(&service.deny).find(Network::surrounds_mapped_ipv4)
 }
 
 /// Finds nothing after [`MAX_LOOKUPS`].

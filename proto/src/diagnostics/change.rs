@@ -118,6 +118,11 @@ catalogue! {
             => "this entry admits no visitor behind the proxy, because allow applies to the visitor's own address",
             "to admit only the proxies of forwarded_from, remove them from allow and set http.forwarded_only = true";
 
+        /// An IPv6 network in `deny` also denies all IPv4 clients of a proxied service without `allow`.
+        Ipv4DeniedByIpv6Network "ipv4_denied_by_ipv6_network" Warning [service] { service: String, network: String }
+            => "without allow, this network also denies all IPv4 clients in the modes http and tcp",
+            "list the clients that may connect in allow, such as 0.0.0.0/0, or add 0.0.0.0/0 to deny";
+
         /// A service has `no_limit_from`, but no limit.
         ExemptionWithoutLimit "exemption_without_limit" Warning [service] { service: String }
             => "this key has no effect without client_rate, http.request_limits or http.client_requests",

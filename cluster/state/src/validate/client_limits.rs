@@ -1,11 +1,15 @@
 //! Validates the keys that limit clients, and warns about a service that denies all clients.
 
+use std::net::IpAddr;
+
 use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::{Http, Service};
 use komainu_proto::keys::FieldPath;
+use komainu_proto::network::Network;
+use komainu_proto::network_entry::networks_in;
 
 use super::{Validator, quote_for_error_message};
-use crate::closed_service::{Closure, allowed_http_proxy};
+use crate::closed_service::{Closure, allowed_http_proxy, ipv6_network_that_denies_ipv4};
 use crate::request_limit::RequestLimit;
 
 /// Maximum number of `request_limits` in one service. Each adds rules, and 12 bytes for every client.
@@ -29,6 +33,7 @@ impl Validator<'_> {
                 self.warn(path.key("no_limit_from"), "", data);
             }
             self.warn_if_closed(&path, service);
+            self.warn_if_ipv4_is_denied_by_mistake(&path, service);
         }
     }
 
@@ -57,6 +62,23 @@ impl Validator<'_> {
         if http.drop_abandoned && http.max_connections.is_none() {
             let reason = "without max_connections, the service has no queue";
             self.reject(&path.key("drop_abandoned"), true, reason, "add max_connections, or remove this key");
+        }
+    }
+
+    fn warn_if_ipv4_is_denied_by_mistake(&mut self, path: &FieldPath, service: &Service) {
+        let Some(network) = ipv6_network_that_denies_ipv4(service) else { return };
+        let trusts_proxies =
+            |http: &Http| !http.forwarded_from.is_empty() || !http.proxy_protocol_from.is_empty();
+        let has_ipv4_clients: bool = service.addresses().iter().any(IpAddr::is_ipv4)
+            || service.http.as_ref().is_some_and(trusts_proxies);
+        let is_intended: bool =
+            networks_in(&service.deny).any(|denied| denied == Network::MAPPED_IPV4.to_canonical());
+        if has_ipv4_clients && !is_intended {
+            let data = ChangeWarning::Ipv4DeniedByIpv6Network {
+                service: service.name.clone(),
+                network: network.to_string(),
+            };
+            self.warn(path.key("deny"), network, data);
         }
     }
 

@@ -6,12 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::net::{IpAddr, Ipv4Addr};
 
 use komainu_proto::domain::Service;
 use komainu_proto::network::Network;
 use komainu_proto::network_entry::{NetworkEntry, lists_in, networks_in};
 use komainu_state::{NetworkSet, State};
+
+use super::network_patterns::{acl_patterns, all_of_ipv4, pattern};
 
 /// A line of the configuration has at most 64 words.
 const MAX_NETWORKS_PER_LINE: usize = 32;
@@ -73,9 +74,11 @@ pub(super) fn maps_from_state(state: &State) -> AddressMaps {
     }
     let proxied = state.services.iter().filter(|service| service.config.mode.is_proxied());
     let maintenances = proxied.filter_map(|service| service.maintenance.as_ref());
-    let admitted = maintenances.flat_map(|maintenance| lists_in(&maintenance.settings.allow)).map(|name| {
-        let networks = state.address_lists.get(name).map(|list| list.networks.clone());
-        (name.to_owned(), networks.unwrap_or_default())
+    let entries = maintenances.flat_map(|maintenance| &maintenance.settings.allow);
+    let admitted = entries.filter_map(|entry| {
+        let name: String = name_in_maintenance_map(entry)?;
+        let listed = state.address_lists.get(&name).map(|list| list.networks.clone());
+        Some((name, listed.unwrap_or_else(|| entry.network().into_iter().collect())))
     });
     maps.insert(MapName::Maintenance, admitted.collect());
     maps
@@ -99,19 +102,8 @@ fn rank(network: Network) -> u32 {
     2 * (u32::from(network.prefix_len()) + 1)
 }
 
-fn all_of_ipv4() -> Network {
-    Network::whole_family(Ipv4Addr::UNSPECIFIED.into())
-}
-
-/// Writes IPv4 networks as IPv4-mapped addresses. HAProxy would otherwise match them against IPv6 clients whose
-/// address embeds an IPv4 address, as in 6to4.
 fn map_line(network: Network, value: &str) -> String {
-    match network.address() {
-        IpAddr::V4(address) => {
-            format!("{}/{} {value}\n", address.to_ipv6_mapped(), network.prefix_len() + 96)
-        }
-        IpAddr::V6(address) => format!("{address}/{} {value}\n", network.prefix_len()),
-    }
+    format!("{} {value}\n", pattern(network))
 }
 
 /// Returns the line that keeps an IPv6 network such as `::/8` from matching IPv4 clients.
@@ -128,6 +120,13 @@ fn names_of_including_lists(lists: &MapContent, network: Network) -> String {
         networks.contains(network.address()) && supernets().any(|supernet| networks.has(supernet))
     });
     including.fold(",".to_owned(), |names, (name, _)| names + name + ",")
+}
+
+/// Returns the name under which the maintenance map has an entry of `allow`. Besides the lists, it has networks such as
+/// `::/0`, which would match IPv4 clients in an ACL.
+pub(super) fn name_in_maintenance_map(entry: &NetworkEntry) -> Option<String> {
+    let network: Option<Network> = entry.network().filter(Network::surrounds_mapped_ipv4);
+    network.map(String::from).or_else(|| entry.list_name().map(str::to_owned))
 }
 
 /// Returns the pattern that selects a list in the values of [`maintenance_sample`].
@@ -162,8 +161,7 @@ pub(super) fn render_acl<'a>(
     entries: impl IntoIterator<Item = &'a NetworkEntry>,
 ) -> bool {
     let entries: BTreeSet<&NetworkEntry> = entries.into_iter().collect();
-    let networks = entries.iter().filter_map(|entry| entry.network());
-    let networks: Vec<String> = networks.map(|network| network.to_string()).collect();
+    let networks: Vec<String> = acl_patterns(entries.iter().filter_map(|entry| entry.network()));
     for line in networks.chunks(MAX_NETWORKS_PER_LINE) {
         let _ = writeln!(out, "  acl {name} {sample} {}", line.join(" "));
     }
@@ -171,6 +169,20 @@ pub(super) fn render_acl<'a>(
         let _ = writeln!(out, "  acl {name} \"{}\" -m int gt 0", rank_sample(sample, list));
     }
     !entries.is_empty()
+}
+
+/// Returns the map from each network to `allow` or `deny` for a service that names no list, or `None` if there is no
+/// network.
+pub(super) fn unranked_map(allow: &[NetworkEntry], deny: &[NetworkEntry]) -> Option<String> {
+    if allow.is_empty() {
+        // Here a match across the families can only deny a client, and correcting that would open a closed service.
+        let lines: String = networks_in(deny).map(|network| format!("{network} deny\n")).collect();
+        return (!lines.is_empty()).then_some(lines);
+    }
+    let mut verdicts: BTreeMap<Network, &str> = BTreeMap::from([(all_of_ipv4(), "deny")]);
+    verdicts.extend(networks_in(allow).map(|network| (network.to_canonical(), "allow")));
+    verdicts.extend(networks_in(deny).map(|network| (network.to_canonical(), "deny")));
+    Some(verdicts.into_iter().map(|(network, verdict)| map_line(network, verdict)).collect())
 }
 
 /// The keys `allow` and `deny` of a service, of which at least one names a list.
@@ -188,11 +200,15 @@ impl<'a> RankedAccess<'a> {
 
     /// Returns the map of the networks that are written in place, if there are any.
     pub(super) fn own_map(self) -> Option<String> {
-        let allowed = networks_in(self.allow).map(|network| (network, rank(network)));
-        let denied = networks_in(self.deny).map(|network| (network, rank(network) + 1));
+        let allowed =
+            networks_in(self.allow).map(Network::to_canonical).map(|network| (network, rank(network)));
+        let denied =
+            networks_in(self.deny).map(Network::to_canonical).map(|network| (network, rank(network) + 1));
         let ranks: BTreeMap<Network, u32> = allowed.chain(denied).collect();
         let lines = ranks.iter().map(|(network, rank)| map_line(*network, &rank.to_string()));
-        let guard: Option<String> = ipv4_guard_line(ranks.contains_key(&all_of_ipv4()));
+        // Adding a list must not admit the clients that `unranked_map` denies.
+        let guard: Option<String> =
+            ipv4_guard_line(ranks.contains_key(&all_of_ipv4())).filter(|_| !self.allow.is_empty());
         (!ranks.is_empty()).then(|| guard.into_iter().chain(lines).collect())
     }
 

@@ -505,13 +505,10 @@ pub fn sorry_page_response(text: &str) -> String {
 /// Returns the map from each network to `allow` or `deny`, or `None` if there is no such network. Beside
 /// address lists, the values are ranks instead.
 pub fn client_acl_map(clients: &ClientPolicy) -> Option<String> {
-    if let Some(access) = RankedAccess::new(&clients.allowed_networks, &clients.denied_networks) {
-        return access.own_map();
+    match RankedAccess::new(&clients.allowed_networks, &clients.denied_networks) {
+        Some(access) => access.own_map(),
+        None => address_lists::unranked_map(&clients.allowed_networks, &clients.denied_networks),
     }
-    let lists = [("allow", &clients.allowed_networks), ("deny", &clients.denied_networks)];
-    let lines =
-        lists.iter().flat_map(|(word, list)| list.iter().map(move |network| format!("{network} {word}\n")));
-    Some(lines.collect()).filter(|table: &String| !table.is_empty())
 }
 
 #[cfg(test)]

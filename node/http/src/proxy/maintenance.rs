@@ -6,10 +6,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use komainu_proto::network_entry::{NetworkEntry, lists_in, networks_in};
+use komainu_proto::network_entry::NetworkEntry;
 use komainu_state::State;
 
-use super::address_lists::{maintenance_pattern, maintenance_sample, needs_maintenance_map};
+use super::address_lists::{
+    maintenance_pattern, maintenance_sample, name_in_maintenance_map, needs_maintenance_map,
+};
+use super::network_patterns::pattern;
 
 /// HAProxy numbers its other lists from 0, and an ID has 31 bits.
 const FIRST_ACL_ID: u32 = 1 << 30;
@@ -60,28 +63,39 @@ impl MaintenanceAcls {
         let _ = writeln!(out, "  http-request return status 503 {page} if {}", self.condition());
     }
 
+    /// HAProxy stops at the first term that fails, so it searches neither exceptions nor the map in normal operation.
     fn condition(&self) -> String {
         let closed = self.exceptions.as_ref().map(|_| ALL_CLIENTS.join(" ")).unwrap_or_default();
         let exceptions: &[NetworkEntry] = self.exceptions.as_deref().unwrap_or_default();
-        let networks: Vec<String> = networks_in(exceptions).map(|network| network.to_string()).collect();
+        let networks: Vec<String> = self.network_patterns(exceptions).collect();
         let mut condition =
             format!("{{ src -u {} {closed} }} !{{ src -u {} {} }}", self.id, self.id + 1, networks.join(" "));
         if self.can_admit_lists {
-            let patterns: Vec<String> = lists_in(exceptions).map(maintenance_pattern).collect();
+            let patterns: Vec<String> = map_patterns(exceptions).collect();
             let sample: String = maintenance_sample();
             let _ = write!(condition, " !{{ {sample} -u {} -m sub {} }}", self.id + 2, patterns.join(" "));
         }
         condition
     }
 
+    /// Returns the patterns of the exceptions that are not in the maintenance map.
+    fn network_patterns(&self, exceptions: &[NetworkEntry]) -> impl Iterator<Item = String> {
+        let unmapped = exceptions
+            .iter()
+            .filter(|entry| !self.can_admit_lists || name_in_maintenance_map(entry).is_none());
+        unmapped.filter_map(|entry| entry.network()).map(pattern)
+    }
+
     /// Returns the commands that change these lists to those of `wanted`.
     fn update_commands(&self, wanted: &MaintenanceAcls) -> Vec<String> {
         let Some(exceptions) = &wanted.exceptions else { return vec![format!("clear acl #{}", self.id)] };
         let mut commands = vec![format!("clear acl #{}", self.id + 1)];
-        commands.extend(networks_in(exceptions).map(|network| format!("add acl #{} {network}", self.id + 1)));
+        commands.extend(
+            self.network_patterns(exceptions).map(|network| format!("add acl #{} {network}", self.id + 1)),
+        );
         if self.can_admit_lists {
             commands.push(format!("clear acl #{}", self.id + 2));
-            let patterns = lists_in(exceptions).map(maintenance_pattern);
+            let patterns = map_patterns(exceptions);
             commands.extend(patterns.map(|pattern| format!("add acl #{} {pattern}", self.id + 2)));
         }
         if self.exceptions.is_none() {
@@ -89,6 +103,11 @@ impl MaintenanceAcls {
         }
         commands
     }
+}
+
+/// Returns the patterns of the exceptions that are in the maintenance map.
+fn map_patterns(exceptions: &[NetworkEntry]) -> impl Iterator<Item = String> {
+    exceptions.iter().filter_map(name_in_maintenance_map).map(|name| maintenance_pattern(&name))
 }
 
 /// Updates `loaded`, the lists of a process, and returns the commands that do the same in the process. A
@@ -101,7 +120,12 @@ pub(super) fn update_commands(
     let mut commands = Vec::new();
     for (pool, acls) in loaded {
         if let Some(wanted) = wanted.get(pool).filter(|wanted| wanted.exceptions != acls.exceptions)
-            && lists_in(wanted.exceptions.as_deref().unwrap_or_default()).all(&has_list)
+            && wanted
+                .exceptions
+                .iter()
+                .flatten()
+                .filter_map(name_in_maintenance_map)
+                .all(|name| has_list(&name))
         {
             commands.extend(acls.update_commands(wanted));
             acls.exceptions.clone_from(&wanted.exceptions);

@@ -66,6 +66,7 @@ pub mod limits;
 mod maintenance;
 pub mod model;
 pub mod network;
+mod network_patterns;
 pub mod passthrough;
 mod persistence;
 pub mod process;

@@ -162,3 +162,52 @@ fn update_reaches_old_and_stalled_and_restarted_processes() {
     .unwrap();
     assert_eq!(status(&bed, HTTP_PORT, VISITOR), Some(403));
 }
+
+/// Changes keys of services, and returns the warnings once the proxies have loaded the change.
+fn set_keys(bed: &TestBed, services_and_keys: &str) -> String {
+    let processes = http_service::all_proxy_pids(bed);
+    let command: Vec<&str> =
+        ["service", "set", "--yes"].into_iter().chain(services_and_keys.split(' ')).collect();
+    let output = bed.cluster.cli_expect_success("wit", &command).unwrap();
+    http_service::wait_until_proxies_are_replaced(bed, &processes);
+    output.stdout + &output.stderr
+}
+
+#[test]
+fn written_network_admits_only_clients_of_its_own_family() {
+    const IPV6: &str = "2001:db8:1::7";
+    /// This address embeds that of the colleague.
+    const SIX_TO_FOUR: &str = "2002:cb00:7108::1";
+    let bed = start();
+    let statuses = |port: u16| {
+        let clients = [VISITOR, "::ffff:203.0.113.7", COLLEAGUE, "::ffff:203.0.113.8", IPV6, SIX_TO_FOUR];
+        clients.map(|client| status(&bed, port, client).unwrap())
+    };
+    set_keys(&bed, &format!("site allow=::/0,{COLLEAGUE} deny=2002::/16"));
+    assert_eq!(statuses(HTTP_PORT), [403, 403, 200, 200, 200, 403]);
+    set_keys(&bed, "site allow=::ffff:203.0.113.8 deny=203.0.113.0/24");
+    assert_eq!(statuses(HTTP_PORT), [403, 403, 200, 200, 403, 403]);
+    set_keys(&bed, "staff http.no_login_from=::/0");
+    assert_eq!(statuses(STAFF_PORT), [401, 401, 401, 401, 200, 200]);
+    set_keys(&bed, &format!("staff http.no_login_from={COLLEAGUE}"));
+    assert_eq!(statuses(STAFF_PORT), [401, 401, 200, 200, 401, 401]);
+
+    // A service that 0.11.0 has kept closed stays closed, and the warning says how to open it.
+    for deny in ["::/0", "::/0,@abuse"] {
+        let output: String = set_keys(&bed, &format!("site allow= deny={deny}"));
+        assert!(output.contains("also denies all IPv4 clients"), "{output}");
+        assert_eq!(statuses(HTTP_PORT), [403; 6]);
+    }
+    set_keys(&bed, "site allow=0.0.0.0/0 deny=::/0");
+    assert_eq!(statuses(HTTP_PORT), [200, 200, 200, 200, 403, 403]);
+
+    set_keys(&bed, "site allow= deny=");
+    run(&bed, &format!("service maintenance site --allow ::/0 --allow {COLLEAGUE}"));
+    wait_for_status(&bed, HTTP_PORT, VISITOR, Some(503));
+    assert_eq!(statuses(HTTP_PORT), [503, 503, 200, 200, 200, 200]);
+    set_keys(&bed, "site http.retries=1");
+    assert_eq!(statuses(HTTP_PORT), [503, 503, 200, 200, 200, 200]);
+    run(&bed, "client block ::/1");
+    wait_for_status(&bed, HTTP_PORT, SIX_TO_FOUR, Some(403));
+    assert_eq!(statuses(HTTP_PORT), [503, 503, 200, 200, 403, 403]);
+}
