@@ -21,6 +21,7 @@ pub(super) struct AddressMapsInHaproxy {
     paths: BTreeMap<MapName, String>,
     committed: AddressMaps,
     update: Option<Update>,
+    has_failed: bool,
 }
 
 struct Update {
@@ -32,7 +33,12 @@ impl AddressMapsInHaproxy {
     /// Returns the maps of a process that has loaded those of `maps` that have one of the `paths`.
     pub(super) fn new(paths: BTreeMap<MapName, String>, maps: &AddressMaps) -> AddressMapsInHaproxy {
         let loaded = paths.keys().map(|name| (name.clone(), maps.get(name).cloned().unwrap_or_default()));
-        AddressMapsInHaproxy { committed: loaded.collect(), paths, update: None }
+        AddressMapsInHaproxy { committed: loaded.collect(), paths, update: None, has_failed: false }
+    }
+
+    /// Returns whether the latest call of [`AddressMapsInHaproxy::update`] has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     /// Returns whether a maintenance can admit the clients of `list` yet.
@@ -49,6 +55,17 @@ impl AddressMapsInHaproxy {
     /// Fails if the process does not respond, and the next call continues. If the process rejects a command, the
     /// error has the kind [`io::ErrorKind::Other`] and the next call starts again.
     pub(super) fn update(
+        &mut self,
+        wanted: &AddressMaps,
+        until: Instant,
+        query: impl FnMut(&str) -> io::Result<String>,
+    ) -> io::Result<bool> {
+        let result: io::Result<bool> = self.send_commands(wanted, until, query);
+        self.has_failed = result.is_err();
+        result
+    }
+
+    fn send_commands(
         &mut self,
         wanted: &AddressMaps,
         until: Instant,

@@ -67,6 +67,8 @@ struct HaproxyProcessRegistry {
     applied_raft_index: u64,
     /// The newest HAProxy process has the whole configuration of the cluster state at this index.
     loaded_raft_index: u64,
+    /// Every HAProxy process that responds has the address lists of the cluster state at this index.
+    address_lists_raft_index: u64,
     /// The per-backend totals of all exited HAProxy processes. Removed backends are dropped from
     /// this map.
     exited_process_totals: BTreeMap<ServiceAndBackendName, BackendStatistics>,
@@ -206,6 +208,16 @@ impl ProxyStatistics {
     /// Returns the Raft log index up to which HAProxy has loaded all changes.
     pub fn loaded_raft_index(&self) -> u64 {
         lock(&self.process_registry).loaded_raft_index
+    }
+
+    /// Records that the HAProxy processes have the address lists of the state at Raft log index `index`.
+    pub(super) fn set_address_lists_raft_index(&self, index: u64) {
+        lock(&self.process_registry).address_lists_raft_index = index;
+    }
+
+    /// Returns the Raft log index up to which HAProxy enforces the address lists.
+    pub fn address_lists_raft_index(&self) -> u64 {
+        lock(&self.process_registry).address_lists_raft_index
     }
 
     /// Records that the newest HAProxy process has died.

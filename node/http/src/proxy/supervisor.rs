@@ -408,6 +408,7 @@ impl SupervisorThread {
             }
         }
         self.update_address_maps();
+        self.report_address_maps(state);
         self.yield_to_other_proxies_if_stalled(state);
         if self.lifecycle.is_outage(Instant::now()) {
             // Closing the sockets resets the queued connections, so their clients reconnect.

@@ -89,7 +89,6 @@ fn load_under_requests(bed: &TestBed, count: u32, rounds: usize) -> Duration {
     for node in NODES.into_iter().cycle().take(rounds) {
         longest = longest.max(load(bed, node, count, &mut rng));
     }
-    // The balancers install the last list after the command has returned.
     for target in targets() {
         assert_eq!(http::send_requests(bed.client(), target, 300, REQUEST_TIMEOUT).failed, 0);
     }
@@ -131,6 +130,8 @@ fn large_list_loads_under_requests_and_survives_a_cold_start_and_a_failover() {
     let client: IpAddr = bed.client().ipv4_address(SERVICE_SEGMENT);
     let added: Value =
         serde_json::from_str(&run(&bed, "lb2", &format!("address-list add bad {client} --json"))).unwrap();
+    let response = bed.client().run_in_namespace(|| http::get(targets()[1], "/", REQUEST_TIMEOUT)).unwrap();
+    assert_eq!(response.status, 403, "the list holds when the command returns");
     let shut_out: &Vec<Value> = added["shut_out"].as_array().unwrap();
     assert!(
         shut_out.iter().any(|found| found["service"] == "site" && found["address"] == client.to_string()),

@@ -1,5 +1,6 @@
 //! The calls that read and change address lists.
 
+mod enforcement;
 mod preview;
 mod shut_out;
 mod update;
@@ -19,6 +20,7 @@ use komainu_state::{
 use komainu_view::render::join_first;
 use tonic::Status;
 
+pub(super) use self::enforcement::enforced_index;
 pub(super) use self::update::{Operation, update};
 use super::context::Context;
 use super::errors;

@@ -17,7 +17,7 @@ use komainu_state::{AddressList, AddressListChange, AddressLists, Change, Networ
 use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
-use super::{preview, shut_out};
+use super::{enforcement, preview, shut_out};
 use crate::address_file::{self, MAX_INPUT_NETWORKS, ParsedFile};
 use crate::api::context::Context;
 use crate::api::review::changes;
@@ -64,9 +64,11 @@ struct Plan {
     change: Change,
     lists_after: AddressLists,
     response: AddressListChangeResponse,
+    /// The Raft log index of the change, once it is committed.
+    index: Option<u64>,
 }
 
-/// Changes a list, or reports what would change in a dry run.
+/// Changes a list and waits until the balancers enforce it, or reports what would change in a dry run.
 pub(in crate::api) async fn update(
     context: &Context,
     operation: Operation,
@@ -81,9 +83,14 @@ pub(in crate::api) async fn update(
     let update: Arc<Update> = Arc::new(run_blocking(move || Update::parse(operation, request, who)).await?);
     let (before, plan) = commit(context, &update, caller).await?;
     drop(turn);
-    let Plan { lists_after, mut response, .. } = plan;
-    if response.changed && response.list.as_ref().is_some_and(|list| !list.uses.is_empty()) {
+    let Plan { lists_after, mut response, index, .. } = plan;
+    let is_used: bool = response.list.as_ref().is_some_and(|list| !list.uses.is_empty());
+    if response.changed && is_used {
         shut_out::report(context, before, lists_after, &mut response).await?;
+    }
+    // An update that changes nothing waits too, because an equal one may have come just before.
+    if let Some(index) = index.filter(|_| is_used) {
+        response.notes.extend(enforcement::wait_until_enforced(context, index).await);
     }
     Ok(response)
 }
@@ -107,6 +114,7 @@ async fn commit(
         let status: Status = match changes::propose(context, plan.change.clone(), caller).await {
             Ok(outcome) => {
                 plan.response.warnings.extend(outcome.warnings.iter().map(FieldWarning::to_wire));
+                plan.index = Some(outcome.index);
                 return Ok((state, plan));
             }
             Err(status) => status,
@@ -242,7 +250,7 @@ impl Update {
             },
             false => AddressListChange::Keep { name, digest: before.digest() },
         };
-        Ok(Plan { change: Change::AddressList(change), lists_after, response })
+        Ok(Plan { change: Change::AddressList(change), lists_after, response, index: None })
     }
 
     /// Returns the list without the networks of this update.

@@ -155,6 +155,9 @@ pub fn answer_query(context: &Context, query: Query) -> Answer {
         (Query::LimitWindows(known), Some(balancer)) => {
             Answer::LimitWindows(balancer.proxy_statistics.limit_windows().share(known, Instant::now()))
         }
+        (Query::AddressListsIndex(_), Some(balancer)) => {
+            Answer::AddressListsIndex(crate::api::address_lists::enforced_index(balancer))
+        }
         (Query::ProxySessions(query), Some(balancer)) => proxy_sessions::of_balancer(balancer, &query)
             .map_or_else(|error| refuse(&format!("the proxy does not respond: {error}")), Answer::Flows),
         (Query::Flows(FlowsQuery { service, backend, limit, client }), Some(balancer)) => {

@@ -4,6 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use komainu_state::State;
+
 use super::{DesiredState, RunningProxy, SupervisorThread};
 use crate::proxy::runtime_api;
 
@@ -16,6 +18,10 @@ impl RunningProxy {
         Arc::ptr_eq(&self.confirmed_address_maps, &desired.address_maps)
     }
 
+    fn enforces_lists_of(&self, desired: &DesiredState) -> bool {
+        self.has_address_maps_of(desired) && !self.address_maps.has_failed()
+    }
+
     /// Continues the update of the address lists. After a rejection, it waits for the next desired state.
     fn update_address_maps(&mut self, desired: &DesiredState, until: Instant) -> io::Result<()> {
         let socket = &self.runtime_api_socket;
@@ -24,6 +30,10 @@ impl RunningProxy {
         if result.is_ok() {
             // A maintenance may have waited for its lists.
             runtime_api::ignore_rejection(self.update_maintenance(&desired.maintenance))?;
+        }
+        if matches!(result, Ok(false)) {
+            // A command waits for this update, so the next tick begins at once.
+            std::thread::current().unpark();
         }
         if *result.as_ref().unwrap_or(&false) || result.as_ref().is_err_and(is_lasting) {
             self.confirmed_address_maps = desired.address_maps.clone();
@@ -38,6 +48,19 @@ fn is_lasting(error: &io::Error) -> bool {
 }
 
 impl SupervisorThread {
+    /// Reports that the lists of `state` are enforced, once every process that can serve a request has them.
+    pub(super) fn report_address_maps(&self, state: &State) {
+        let Some(desired) = &self.desired_state else { return };
+        let is_serving =
+            |old: &RunningProxy| !old.is_stopping && self.statistics.does_old_process_respond(old.pid());
+        let mut outdated_old = self.old_proxies.iter().filter(|old| !old.enforces_lists_of(desired));
+        if self.lifecycle.running().is_none_or(|running| running.enforces_lists_of(desired))
+            && !outdated_old.any(is_serving)
+        {
+            self.statistics.set_address_lists_raft_index(state.index);
+        }
+    }
+
     /// Sends changed address lists to the running process, and then to one old process after the other.
     pub(super) fn update_address_maps(&mut self) {
         let Some(desired) = &self.desired_state else { return };
