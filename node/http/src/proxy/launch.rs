@@ -5,12 +5,13 @@ use std::collections::btree_map::Entry;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 use super::failure_log::FailureLog;
 use super::files::HaproxyAuxiliaryFiles;
@@ -153,6 +154,31 @@ pub(super) fn start_haproxy(
         runtime_api_socket: control.to_owned(),
         deadline,
     })
+}
+
+/// Removes the runtime API sockets that the processes of a killed daemon have left in `run_dir`.
+pub(super) fn remove_stale_sockets(run_dir: &Path) {
+    for file in std::fs::read_dir(run_dir).into_iter().flatten().flatten() {
+        let name: String = file.file_name().to_string_lossy().into_owned();
+        let number: Option<&str> = name.trim_start_matches("proxy-").strip_suffix(".sock");
+        let is_socket: bool = file.file_type().is_ok_and(|kind| kind.is_socket());
+        if is_socket
+            && number.is_some_and(|number| number.parse::<u32>().is_ok())
+            && !is_listening(&file.path())
+        {
+            let _ = std::fs::remove_file(file.path());
+        }
+    }
+}
+
+/// The socket does not block, because a stalled process may have a full accept queue.
+fn is_listening(path: &Path) -> bool {
+    let connect = || {
+        let socket: Socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
+        socket.connect(&SockAddr::unix(path)?)
+    };
+    !connect().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Opens the sockets of a listener, unless they are open already.

@@ -227,6 +227,7 @@ impl ProxySupervisor {
         run_dir: &Path,
         counted: Arc<ProxyStatistics>,
     ) -> io::Result<ProxySupervisor> {
+        launch::remove_stale_sockets(run_dir);
         let shared_error = Arc::new(Mutex::new(None));
         let (crash_log, unserved) = (CrashLog::default(), ConfigurationWarnings::default());
         let local_verdicts = Arc::new(Mutex::new(LocalVerdicts::default()));

@@ -141,6 +141,8 @@ fn large_list_loads_under_requests_and_survives_a_cold_start_and_a_failover() {
 
     restart_cold(&mut bed);
     wait_until_served(&bed, false);
+    // This also fails if the socket of a killed proxy remains.
+    http_service::wait_for_enabled_backends(&bed, &[]);
 
     let owner: String = bed.wait_for_owner();
     bed.cluster.sigkill(&owner);
