@@ -8,8 +8,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_tests::http_service;
 use komainu_tests::kit::{Connection, Message, Request};
+use komainu_tests::{GROUP_NAME, http_service, vip};
 use serde_json::Value;
 
 use super::fixture::{Site, Sites, address};
@@ -98,11 +98,11 @@ fn counts_and_lock_out_survive_a_reload_and_a_failover() {
     sites.wait_for_requests("/hold", 2);
     assert_eq!(sites.status(at, OFFICE, &page), 429, "the wait for a turn ends after queue_ms");
     // All clients together may fail only five times per second.
-    let mut failures: u32 = 0;
-    while failures < 10 {
-        failures += u32::from(guess(&sites).status() == 401);
+    let is_counted = |_: &u32| {
         thread::sleep(Duration::from_millis(250));
-    }
+        guess(&sites).status() == 401
+    };
+    assert_eq!((0..40).filter(is_counted).take(10).count(), 10);
     let lock_out_end: Instant = Instant::now() + retry_after(&guess(&sites));
     let assert_limited = |sites: &Sites| {
         assert!(retry_after(&sites.send(at, ATTACKER, &page)) > Duration::from_secs(3000));
@@ -127,12 +127,7 @@ fn counts_and_lock_out_survive_a_reload_and_a_failover() {
     assert_eq!(sites.status(at, OFFICE, &page), 200, "the held requests of the old process still count");
 
     let standby: String = sites.bed.other_balancer(&owner);
-    wait_for("the standby to get the counts", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let socket = http_service::control_socket(&sites.bed, &standby)?;
-        let counts: Vec<u64> = inherited_counts(&socket, VISITOR).map_err(|error| error.to_string())?;
-        counts.contains(&7).then_some(()).ok_or(format!("{counts:?}"))
-    })
-    .unwrap();
+    wait_for_inherited_count(&sites, &standby, VISITOR, 7);
     sites.bed.cluster.kill_daemon_and_monitor(&owner);
     sites.bed.wait_for_owner_other_than(&owner);
     wait_for("the new owner to serve", CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -144,16 +139,56 @@ fn counts_and_lock_out_survive_a_reload_and_a_failover() {
     assert_eq!(sites.count_served(at, VISITOR, &page, 5), 3);
 }
 
+#[test]
+fn counts_follow_a_switchover_to_a_balancer_that_has_counted_the_client_too() {
+    let sites = Sites::start(&[LIMITED]);
+    let at: SocketAddr = sites.address_of(LIMITED);
+    let page = Request::get("/");
+    let first: String = sites.bed.wait_for_owner();
+    let second: String = sites.bed.other_balancer(&first);
+    let switch_over = |to: &str| {
+        sites.run(&["switchover", GROUP_NAME, "--to", to]);
+        http_service::wait_until_owner_proxies_locally(&sites.bed, LIMITED.name, vip(0));
+    };
+    assert_eq!(sites.count_served(at, VISITOR, &page, 2), 2);
+    wait_for_inherited_count(&sites, &second, VISITOR, 2);
+    switch_over(&second);
+    assert_eq!(sites.count_served(at, VISITOR, &page, 5), 5);
+    wait_for_inherited_count(&sites, &first, VISITOR, 7);
+    switch_over(&first);
+    // The balancer has the map, and gives up its own window with its next read of the tables.
+    wait_for("the outdated entry to be removed", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let socket = http_service::control_socket(&sites.bed, &first)?;
+        let table: String =
+            query(&socket, "show table service:limited").map_err(|error| error.to_string())?;
+        table.contains("used:0").then_some(()).ok_or(table)
+    })
+    .unwrap();
+    assert_eq!(sites.count_served(at, VISITOR, &page, 8), 3);
+}
+
+fn wait_for_inherited_count(sites: &Sites, node: &str, host: u8, expected: u64) {
+    wait_for(&format!("{node} to get the counts"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let socket = http_service::control_socket(&sites.bed, node)?;
+        let counts: Vec<u64> = inherited_counts(&socket, host).map_err(|error| error.to_string())?;
+        counts.contains(&expected).then_some(()).ok_or(format!("{counts:?}"))
+    })
+    .unwrap();
+}
+
+fn query(socket: &Path, command: &str) -> io::Result<String> {
+    let mut stream = UnixStream::connect(socket)?;
+    writeln!(stream, "{command}")?;
+    io::read_to_string(stream)
+}
+
 /// Returns the counts that the HAProxy process at `socket` has got for a client from other processes.
 fn inherited_counts(socket: &Path, host: u8) -> io::Result<Vec<u64>> {
-    let query = |command: &str| {
-        let mut stream = UnixStream::connect(socket)?;
-        writeln!(stream, "{command}")?;
-        io::read_to_string(stream)
-    };
     let mut counts: Vec<u64> = Vec::new();
-    for id in query("show map")?.lines().filter_map(|line| line.split(' ').next()?.parse::<u32>().ok()) {
-        let map: String = query(&format!("show map #{id}"))?;
+    for id in
+        query(socket, "show map")?.lines().filter_map(|line| line.split(' ').next()?.parse::<u32>().ok())
+    {
+        let map: String = query(socket, &format!("show map #{id}"))?;
         let own = map.lines().filter(|line| line.contains(&format!(" {}/", address(host))));
         counts.extend(own.filter_map(|line| Some(line.rsplit(' ').next()?.parse::<u64>().ok()? >> 32)));
     }

@@ -1,7 +1,7 @@
 //! The daemon's copy of the open windows, which outlives a HAProxy process and reaches the other balancers.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Mutex;
@@ -72,6 +72,15 @@ impl WindowStore {
             windows.version = rand::random();
         }
         has_changed
+    }
+
+    /// Returns the clients for which the store has a fuller window than `own`, and one that is open after `until`.
+    pub(super) fn clients_ahead_of(&self, own: &[(WindowKey, Window)], until: Instant) -> BTreeSet<IpAddr> {
+        let windows = lock(&self.0);
+        let is_ahead = |(key, own): &&(WindowKey, Window)| {
+            windows.by_key.get(key).is_some_and(|known| known.count > own.count && known.ends_at > until)
+        };
+        own.iter().filter(is_ahead).map(|((_, client), _)| *client).collect()
     }
 
     /// Returns the windows for another balancer, or none if it has the version `known` already.

@@ -3,9 +3,11 @@
 //!
 //! HAProxy 2.6 cannot write the arrays of a stick table through its runtime API. A process therefore gets the windows
 //! of other processes in a map, and continues one at its client's next request. A new process loads that map before
-//! it accepts a connection.
+//! it accepts a connection. If a process has a window of its own with fewer requests, its entry is removed, so that
+//! it continues the fuller window too. That happens when a group returns, or moves faster than the counts.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -31,11 +33,15 @@ use crate::proxy::runtime_api;
 
 /// The shortest interval between two reads of the tables, and between two queries to another balancer.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after reading the tables or writing the map is this factor longer than the work. This bounds the CPU
-/// time for large tables.
-const PAUSE_TO_WORK_RATIO: u32 = 20;
-/// The longest such pause. On a busy machine, the work mostly waits for the CPU.
+/// The pause after reading the tables or writing the map, for each line. It is many times longer than the work, which
+/// bounds the CPU time for large tables. The duration of the work is no measure, because it grows on a busy machine.
+const PAUSE_PER_LINE: Duration = Duration::from_micros(150);
+/// The longest such pause, which also follows a failure.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// A window of another process replaces the own one only if it lasts at least this much longer.
+const MIN_TIME_LEFT_TO_REPLACE: Duration = Duration::from_secs(1);
+/// The most entries that are removed after one read of the tables.
+const MAX_REMOVED_ENTRIES: usize = 1024;
 /// The number of tables that are read with one line of commands.
 const TABLES_PER_QUERY: usize = 32;
 
@@ -53,6 +59,14 @@ pub struct WindowSync {
     next_pull_at: Instant,
     /// The latest merged version of each other balancer, and the query that is in progress.
     peers: BTreeMap<NodeId, (Arc<AtomicU64>, Option<JoinHandle<()>>)>,
+}
+
+/// The result of reading all tables of a process.
+#[derive(Default)]
+struct Reading {
+    line_count: usize,
+    /// The commands that remove the entries which lag behind another process.
+    removals: Vec<String>,
 }
 
 impl WindowSync {
@@ -86,36 +100,65 @@ impl WindowSync {
         // The previous process has served clients while the new one started.
         self.is_map_outdated.store(true, Ordering::Relaxed);
         self.next_write_at = Instant::now();
+        self.next_read_at = Instant::now();
     }
 
     /// Reads the tables of the running process at `socket`, and updates its map, when each is due.
     pub fn sync_with_process(&mut self, socket: &Path) {
-        let Some(map_path) = &self.map_path else { return };
-        let started_at = Instant::now();
-        if started_at >= self.next_write_at && self.is_map_outdated.swap(false, Ordering::Relaxed) {
-            if runtime_api::replace_map(socket, map_path, &self.render_map()).is_err() {
-                self.is_map_outdated.store(true, Ordering::Relaxed);
-            }
-            self.next_write_at = end_of_pause(started_at);
-        } else if started_at >= self.next_read_at {
-            self.read_tables(socket);
-            self.next_read_at = end_of_pause(started_at);
+        if self.map_path.is_none() {
+            return;
         }
+        let now: Instant = Instant::now();
+        if now >= self.next_write_at && self.is_map_outdated.load(Ordering::Relaxed) {
+            self.write_map(socket);
+        } else if now >= self.next_read_at {
+            let reading: Option<Reading> = self.merge_tables(socket).ok();
+            self.next_read_at = end_of_pause(reading.as_ref().map(|reading| reading.line_count));
+            let removals: Vec<String> = reading.map(|reading| reading.removals).unwrap_or_default();
+            // The map must have every window of an entry before that entry is removed.
+            if !removals.is_empty() && self.write_map(socket) {
+                // HAProxy keeps an entry that a request is using. The next read finds it again.
+                let _ = runtime_api::execute_ignoring_rejections(socket, removals);
+            }
+        }
+    }
+
+    /// Replaces the map of the running process at `socket`, and returns whether that has succeeded.
+    fn write_map(&mut self, socket: &Path) -> bool {
+        let Some(map_path) = &self.map_path else { return false };
+        self.is_map_outdated.store(false, Ordering::Relaxed);
+        let map: String = self.render_map();
+        let is_written: bool = runtime_api::replace_map(socket, map_path, &map).is_ok();
+        self.is_map_outdated.fetch_or(!is_written, Ordering::Relaxed);
+        self.next_write_at = end_of_pause(is_written.then(|| map.lines().count()));
+        is_written
     }
 
     /// Reads the tables of the running process at `socket` now.
     pub fn read_tables(&self, socket: &Path) {
+        let _ = self.merge_tables(socket);
+    }
+
+    fn merge_tables(&self, socket: &Path) -> io::Result<Reading> {
+        let mut reading: Reading = Reading::default();
         let commands: Vec<String> = self.tables.keys().map(|table| format!("show table {table}")).collect();
         for some in commands.chunks(TABLES_PER_QUERY) {
-            let Ok(response) = runtime_api::query(socket, &some.join(";")) else { return };
+            let response: String = runtime_api::query(socket, &some.join(";"))?;
+            reading.line_count += response.lines().count();
             let (now, unix_ms) = (Instant::now(), unix_time_ms());
             let mut windows: Vec<(WindowKey, Window)> = Vec::new();
             for (table, lines) in response.split("# table: ").filter_map(|text| text.split_once(',')) {
                 let Some(limits) = self.tables.get(table) else { continue };
-                windows.extend(lines.lines().flat_map(|line| parse_entry(line, limits, now, unix_ms)));
+                let own: Vec<(WindowKey, Window)> =
+                    lines.lines().flat_map(|line| parse_entry(line, limits, now, unix_ms)).collect();
+                let behind = self.store.clients_ahead_of(&own, now + MIN_TIME_LEFT_TO_REPLACE);
+                reading.removals.extend(behind.into_iter().map(|client| removal_command(table, client)));
+                windows.extend(own);
             }
             self.store.merge(windows, now);
         }
+        reading.removals.truncate(MAX_REMOVED_ENTRIES);
+        Ok(reading)
     }
 
     /// Requests the windows of each other balancer whose proxy is up.
@@ -137,8 +180,17 @@ impl WindowSync {
     }
 }
 
-fn end_of_pause(work_started_at: Instant) -> Instant {
-    Instant::now() + (work_started_at.elapsed() * PAUSE_TO_WORK_RATIO).clamp(SYNC_INTERVAL, MAX_PAUSE)
+/// Returns the end of the pause after work on a number of lines, or after a failure.
+fn end_of_pause(line_count: Option<usize>) -> Instant {
+    let pause: Duration = line_count.map_or(MAX_PAUSE, |count| PAUSE_PER_LINE * count as u32);
+    Instant::now() + pause.clamp(SYNC_INTERVAL, MAX_PAUSE)
+}
+
+fn removal_command(table: &str, client: IpAddr) -> String {
+    match client {
+        IpAddr::V4(address) => format!("clear table {table} key {}", address.to_ipv6_mapped()),
+        IpAddr::V6(address) => format!("clear table {table} key {address}"),
+    }
 }
 
 async fn pull_windows(
