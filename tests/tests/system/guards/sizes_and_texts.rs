@@ -1,10 +1,13 @@
 //! `max_body_bytes`, the texts of `responses`, and `compression`.
 
 use std::fs::File;
+use std::io::Read;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use komainu_tests::kit::{Behaviour, Message, Reply};
+use komainu_tests::http_service::CA_FILE;
+use komainu_tests::kit::{Behaviour, Message, Reply, tls};
 
 use super::{Sites, VERSIONS};
 
@@ -22,7 +25,6 @@ fn body_limit_holds_for_every_announced_length() {
     let sites = Sites::start(&limits, backend, |_| {});
     let sparse_file = sites.bed.cluster.lab.dir().join("upload");
     for version in VERSIONS {
-        // With `Expect`, the head arrives alone, so only its `Content-Length` can stop the request.
         let upload = |site: &str, length: u64| {
             File::create(&sparse_file).unwrap().set_len(length).unwrap();
             sites.request(
@@ -45,6 +47,49 @@ fn body_limit_holds_for_every_announced_length() {
         // If the backend closes before the body is sent, HAProxy 2.6 may refuse the stream, and curl repeats it.
         accepted.dedup();
         assert_eq!(accepted, ["1048576", "3221225472"], "{version}");
+    }
+    // Once data has arrived, HAProxy knows the size of an HTTP/2 body, and curl sends data despite `Expect`.
+    assert_eq!(status_after_http2_head(&sites, "small", 1 << 20), "200");
+    for length in [(1 << 20) + 1, 3 << 30, 1 << 32, (1 << 32) + 5, 1 << 40] {
+        assert_eq!(status_after_http2_head(&sites, "small", length), "413", "{length}");
+    }
+    assert_eq!(status_after_http2_head(&sites, "large", 1 << 33), "413");
+    assert_eq!(*arrived.lock().unwrap(), ["1048576"]);
+}
+
+/// Announces an upload in HTTP/2, sends none of its body, and returns the status of the response.
+fn status_after_http2_head(sites: &Sites, site: &str, length: u64) -> String {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const HEADERS: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    let host = format!("{site}.example");
+    let length: String = length.to_string();
+    let authority = std::fs::read_to_string(sites.bed.cluster.lab.dir().join(CA_FILE)).unwrap();
+    let mut settings = Arc::unwrap_or_clone(tls::trusting(&authority));
+    settings.alpn_protocols = vec![b"h2".to_vec()];
+    // These are `POST`, `https`, `/`, the authority and `content-length`, from HPACK's static table (RFC 7541).
+    let fields: Vec<u8> = [
+        &[0x83, 0x87, 0x84, 1, host.len() as u8],
+        host.as_bytes(),
+        &[0x5c, length.len() as u8],
+        length.as_bytes(),
+    ]
+    .concat();
+    let frame_header = [0, 0, fields.len() as u8, HEADERS, END_HEADERS, 0, 0, 0, 1];
+    let client = sites.bed.vip_client(443).tls(&Arc::new(settings), &host).timeout(Duration::from_secs(10));
+    let mut connection = client.open_with(&[PREFACE_AND_SETTINGS, &frame_header, &fields].concat()).unwrap();
+    let read_frame = |_| {
+        let mut header = [0; 9];
+        connection.read_exact(&mut header).unwrap();
+        let mut payload = vec![0; u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize];
+        connection.read_exact(&mut payload).unwrap();
+        (header[3] == HEADERS).then_some(payload)
+    };
+    let response: Vec<u8> = (0..10).find_map(read_frame).unwrap();
+    // The status is an entry of the static table, or a literal with three digits.
+    match response.strip_prefix(&[0x20]).unwrap_or(&response) {
+        [0x88, ..] => "200".to_owned(),
+        literal => String::from_utf8_lossy(&literal[2..5]).into_owned(),
     }
 }
 
