@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT OR Apache-2.0 OR GPL-2.0-only
 //
 // Checks whether incoming IPv4 TCP GSO frames still have only their headers in the linear data
-// area, as the sender built them. Loaded by tests/tests/data_path_traffic.rs.
+// area, as the sender built them. Loaded by tests/tests/data_path/traffic.rs.
 #include "helpers.h"
 
 #define ETH_LEN 14

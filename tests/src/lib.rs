@@ -13,6 +13,7 @@ pub mod bird;
 pub mod chaos;
 pub mod data_path;
 pub mod data_path_faults;
+pub mod fixtures;
 pub mod grpc;
 pub mod http_service;
 pub mod https;

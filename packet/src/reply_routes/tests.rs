@@ -1,5 +1,5 @@
 //! Tests of the cases in which the replies deliberately differ from the kernel's routing, and of the
-//! gateways. `tests/tests/data_path_routes.rs` compares everything else with the kernel.
+//! gateways. `tests/tests/data_path/routes.rs` compares everything else with the kernel.
 
 use std::sync::Arc;
 

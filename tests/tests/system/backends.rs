@@ -1,21 +1,15 @@
 //! Tests backends that fail, recover, are drained or change their weight.
 
-use std::time::Duration;
-
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_lab::traffic::http::{RequestLoop, send_requests};
+use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
+use komainu_tests::fixtures::forwarding::{
+    CONNECTION_COUNT, PING_INTERVAL, start_forwarding_cluster, start_web_with_lenient_checks,
+};
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, standard_web_cluster_config, tcp_echo_address,
 };
-
-use crate::traffic::{start_forwarding_cluster, start_web_with_lenient_checks};
-
-const PING_INTERVAL: Duration = Duration::from_millis(10);
-/// Enough connections that each of three backends gets some. The chance that a given backend gets
-/// none is 1 in 10⁸.
-const CONNECTION_COUNT: usize = 48;
 
 /// Starts the standard cluster with longer health check timeouts. On a busy machine a healthy
 /// backend has taken 600 ms to respond.
@@ -29,29 +23,6 @@ fn start_with_long_check_timeouts() -> TestBed {
         }
         document
     })
-}
-
-fn dead_backend_gets_no_requests_until_it_recovers() {
-    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
-    let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
-    bed.backends.get_mut("be2").unwrap().kill();
-    bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    let counts = bed.send_requests_until("be2 to get no requests", |t| t.failed == 0);
-    assert!(counts.count_for_backend("be2") == 0 && counts.per_backend.len() == 2, "{counts:?}");
-    load.take_counts();
-    let mut answered = 0;
-    wait_for("50 more requests to be answered", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let meanwhile = load.take_counts();
-        assert_eq!(meanwhile.failed, 0, "{meanwhile:?}");
-        answered += meanwhile.success_count();
-        if answered >= 50 { Ok(()) } else { Err(format!("{answered}")) }
-    })
-    .unwrap();
-
-    bed.backends.get_mut("be2").unwrap().restart().unwrap();
-    bed.cluster.wait_for_backend_health("web", "be2", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    let counts = bed.send_requests_until("be2 to get requests again", |t| t.count_for_backend("be2") > 0);
-    assert_eq!(counts.failed, 0, "{counts:?}");
 }
 
 /// Regression test: an owner whose standard error was a full pipe kept using stale health states,
@@ -170,27 +141,6 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
     .unwrap();
 }
 
-fn drain_wait_returns_when_the_last_connection_closes() {
-    let bed = start_web_with_lenient_checks();
-    let connections =
-        Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
-            .unwrap();
-    assert!(connections.report().iter().any(|c| c.backend == "be2"));
-    std::thread::scope(|scope| {
-        let waiting = scope
-            .spawn(|| bed.cluster.cli_expect_success("lb1", &["backend", "drain", "talk/be2", "--wait"]));
-        bed.cluster
-            .wait_for_status("lb2", "the backend to be draining", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
-                s.backend("talk", "be2").is_some_and(|b| b.admin == "draining")
-            })
-            .unwrap();
-        assert!(connections.wait_for_replies(30, CLUSTER_STATE_WAIT_TIMEOUT));
-        assert!(!waiting.is_finished(), "drain --wait did not wait for the connections");
-        drop(connections);
-        waiting.join().unwrap().unwrap();
-    });
-}
-
 /// Regression test: `backend drain --wait` exited with the status of a complete drain even when the
 /// drain deadline had closed connections.
 #[test]
@@ -261,10 +211,8 @@ fn backend_with_weight_0_or_disabled_gets_no_new_connections() {
 }
 
 komainu_tests::system_on_every_lane!(
-    connections_to_healthy_backends_survive_the_failure_of_another,
-    drain_wait_returns_when_the_last_connection_closes;
+    connections_to_healthy_backends_survive_the_failure_of_another;
     usually_on_tc:
-    dead_backend_gets_no_requests_until_it_recovers,
     draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failover,
     backend_with_weight_0_or_disabled_gets_no_new_connections,
 );

@@ -6,12 +6,13 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
+use komainu_tests::fixtures::forwarding::{
+    start_forwarding_cluster, start_web_with_lenient_checks, with_lenient_health_checks,
+};
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, standard_web_cluster_config, tcp_echo_address,
 };
 use serde_json::Value;
-
-use crate::traffic::{start_forwarding_cluster, start_web_with_lenient_checks, with_lenient_health_checks};
 
 const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval at which the test polls a backend's slow start percentage.

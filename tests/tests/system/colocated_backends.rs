@@ -11,16 +11,16 @@ use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::{Host, Lab};
+use komainu_tests::fixtures::forwarding::{
+    BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, UDP_FLOW_COUNT, assert_fragmented_datagrams_are_answered,
+    ports_for_mode, start_all_modes_cluster, wait_for_backends,
+};
 use komainu_tests::{
     GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, configured_data_path,
     http_address, standard_web_cluster_config, tcp_echo_address, udp_echo_address, vip,
 };
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
-use crate::traffic::{
-    BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, UDP_FLOW_COUNT, assert_fragmented_datagrams_are_answered,
-    ports_for_mode, start_all_modes_cluster, wait_for_backends,
-};
 
 const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 /// The hosts that connect to the VIPs.

@@ -8,12 +8,11 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::RequestCounts;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::{Lab, standard};
+use komainu_tests::fixtures::forwarding::start_forwarding_cluster;
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, standard_web_cluster_config, tcp_echo_address,
     vip, with_tolerant_health_checks,
 };
-
-use crate::traffic::start_forwarding_cluster;
 
 const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// Enough connections that each of three backends gets some.

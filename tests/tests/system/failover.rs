@@ -5,27 +5,23 @@ use std::time::{Duration, Instant};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, send_requests};
-use komainu_lab::traffic::stream::{UdpStream, UdpStreamReport, UdpStreamSettings};
+use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::vip_monitor::VipClaimFrameKind;
+use komainu_tests::fixtures::forwarding::start_web_with_lenient_checks;
+use komainu_tests::fixtures::outages::{
+    MEDIAN_OUTAGE_LIMIT, PacketLossByRound, assert_outages_within_limits, measure_outages_after_kills,
+};
 use komainu_tests::{
     GROUP_NAME, PEER_EXITED_LOG_MESSAGE, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address,
     standard_web_cluster_config, udp_echo_address, vip,
 };
 use nix::sys::signal::Signal;
 
-use crate::traffic::start_web_with_lenient_checks;
-
 mod damaged_stores;
 mod last_of_three;
 mod missed_announcements;
 mod slow_disks;
 
-/// The maximum number of datagrams that may be lost to scheduling delays in a planned switchover.
-const MAX_LOST_DATAGRAMS: u64 = 2;
-/// Limit for the median outage after `kill -9`.
-const MEDIAN_OUTAGE_LIMIT: Duration = Duration::from_millis(300);
-/// Limit for any single outage. It allows for two failed elections on an overloaded machine.
-const MAX_OUTAGE: Duration = Duration::from_secs(3);
 /// Number of clients that wait for a slow backend. Each opens a new connection every 300 ms.
 const SLOW_REQUEST_CLIENT_COUNT: u32 = 100;
 const BACKEND_RESPONSE_DELAY: Duration = Duration::from_millis(300);
@@ -33,81 +29,6 @@ const BACKEND_RESPONSE_DELAY: Duration = Duration::from_millis(300);
 const DEFAULT_LEASE: Duration = Duration::from_millis(80);
 /// Tolerance added to measured times for a busy machine.
 const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
-
-/// Collects the packet loss of each repetition of an operation that must be lossless. Loss in a
-/// single repetition may be due to a stall of the test machine. Loss in several repetitions
-/// indicates a bug.
-#[derive(Default)]
-struct PacketLossByRound(Vec<(u64, String)>);
-
-impl PacketLossByRound {
-    fn add(&mut self, bed: &TestBed, report: &UdpStreamReport, what: &str) {
-        println!("{what}: {} of {} lost", report.lost_datagrams(), report.sent);
-        let account = report.gaps.first().map_or_else(String::new, |first| {
-            let around =
-                bed.vip_claims().format_vip_claims_around(first.started_at, Duration::from_millis(60));
-            let drops = bed.cluster.running_nodes().into_iter().map(|name| match bed.cluster.status(&name) {
-                Ok(status) => format!("{name} dropped {:?}\n", status.drops),
-                Err(e) => format!("{name}: {e}\n"),
-            });
-            format!("{what}: {:?}\n{}{around}", report.gaps, drops.collect::<String>())
-        });
-        self.0.push((report.lost_datagrams(), account));
-    }
-
-    fn assert_nothing_lost(&self) {
-        let lossy: Vec<&str> = self
-            .0
-            .iter()
-            .filter(|(lost, _)| *lost > MAX_LOST_DATAGRAMS)
-            .map(|(_, account)| account.as_str())
-            .collect();
-        assert!(
-            self.0.len() > 3 && lossy.len() < 2,
-            "{} of {} rounds lost datagrams:\n{}",
-            lossy.len(),
-            self.0.len(),
-            lossy.join("\n")
-        );
-    }
-}
-
-/// Kills the owner `KOMAINU_KILLS` times (default 3). Returns the outages that a client saw,
-/// shortest first.
-fn measure_outages_after_kills(bed: &mut TestBed, kill: fn(&mut Cluster, &str) -> Instant) -> Vec<Duration> {
-    let rounds: usize = std::env::var("KOMAINU_KILLS").ok().and_then(|n| n.parse().ok()).unwrap_or(3);
-    let mut gaps = Vec::new();
-    for _ in 0..rounds {
-        let owner = bed.wait_for_owner();
-        let stream = bed.start_udp_stream();
-        let killed = kill(&mut bed.cluster, &owner);
-        let after = bed.wait_for_owner_other_than(&owner);
-        assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
-        let report = stream.stop();
-        let gap = report.longest_packet_loss_after(killed);
-        println!("{owner} -> {after}: {gap:?}, {} lost", report.lost_datagrams());
-        gaps.push(gap);
-        bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-        assert_eq!(bed.wait_for_owner(), after, "the VIPs moved back without a switchover");
-    }
-    gaps.sort();
-    println!("median {:?}, maximum {:?}", gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
-    gaps
-}
-
-fn assert_outages_within_limits(gaps: &[Duration]) {
-    let median = gaps[gaps.len() / 2];
-    assert!(median <= MEDIAN_OUTAGE_LIMIT, "median of {gaps:?} is above {MEDIAN_OUTAGE_LIMIT:?}");
-    assert!(gaps[gaps.len() - 1] <= MAX_OUTAGE, "{gaps:?}");
-}
-
-fn owner_killed_with_sigkill_is_replaced_within_300_ms() {
-    assert_outages_within_limits(&measure_outages_after_kills(
-        &mut TestBed::start_web_cluster(TestCpuDemand::Exclusive),
-        Cluster::sigkill,
-    ));
-}
 
 /// Without its monitor process, the dead owner cannot notify the other nodes. They start an
 /// election only after their promises not to vote for another node have expired.
@@ -132,48 +53,6 @@ fn fast_timing_profile_replaces_a_dead_owner_within_150_ms() {
     bed.form_cluster(standard_web_cluster_config);
     let gaps = measure_outages_after_kills(&mut bed, Cluster::kill_daemon_and_monitor);
     assert!(gaps[gaps.len() / 2] <= MEDIAN_OUTAGE_LIMIT / 2, "{gaps:?}");
-}
-
-/// Covers both `switchover` and a graceful shutdown of the owner.
-fn switchover_and_graceful_shutdown_lose_no_datagrams() {
-    let mut bed = TestBed::start_web_cluster(TestCpuDemand::Exclusive);
-    let mut rounds = PacketLossByRound::default();
-    for to in [None, Some("lb1"), Some("lb2")] {
-        let before = bed.wait_for_owner();
-        let stream = bed.start_udp_stream();
-        match to {
-            None => bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap(),
-            Some(to) => {
-                bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", to]).unwrap()
-            }
-        };
-        let after = match to {
-            None => bed.wait_for_owner_other_than(&before),
-            Some(to) => wait_for("the target node to own the group", CLUSTER_STATE_WAIT_TIMEOUT, || {
-                let owner = bed.wait_for_owner();
-                if owner == to { Ok(owner) } else { Err(owner) }
-            })
-            .unwrap(),
-        };
-        assert!(stream.wait_for_replies(500, CLUSTER_STATE_WAIT_TIMEOUT));
-        let report = stream.stop();
-        rounds.add(&bed, &report, &format!("{before} -> {after}"));
-    }
-    for _ in 0..2 {
-        let owner = bed.wait_for_owner();
-        let stream = bed.start_udp_stream();
-        let asked = Instant::now();
-        let status = bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-        let ended = Instant::now();
-        assert!(status.success(), "{owner} exited with {status}");
-        bed.wait_for_owner_other_than(&owner);
-        assert!(stream.wait_for_replies(500, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
-        let report = stream.stop();
-        rounds.add(&bed, &report, &format!("{owner} took {:?} to shut down", ended - asked));
-        bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    }
-    rounds.assert_nothing_lost();
 }
 
 /// During a switchover the old owner still forwards some requests, while their responses return
@@ -502,9 +381,7 @@ fn new_owner_announces_its_vips_repeatedly() {
 }
 
 komainu_tests::system_on_every_lane!(
-    paused_owner_is_replaced_and_does_not_serve_after_it_resumes,
-    owner_killed_with_sigkill_is_replaced_within_300_ms,
-    switchover_and_graceful_shutdown_lose_no_datagrams;
+    paused_owner_is_replaced_and_does_not_serve_after_it_resumes;
     usually_on_tc:
     new_owner_announces_its_vips_repeatedly,
     slow_requests_survive_a_switchover,

@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 use etherparse::PacketBuilder;
 use komainu_lab::Lab;
 use komainu_lab::cluster::ClusterConfigBuilder;
-use komainu_tests::{TestBed, TestCpuDemand, vip};
-use socket2::{Domain, Protocol, Socket, Type};
-
-use crate::traffic::{
+use komainu_tests::fixtures::forwarding::{
     BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, FORWARDING_MODES, all_forwarding_modes_config, ports_for_mode,
     wait_until_all_modes_forward, with_lenient_health_checks,
 };
+use komainu_tests::{TestBed, TestCpuDemand, vip};
+use socket2::{Domain, Protocol, Socket, Type};
 
 const FLOOD_TIME: Duration = Duration::from_secs(15);
 /// A client repeats a lost SYN after a second.

@@ -17,13 +17,12 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::http::send_requests;
 use komainu_packet::wire::{NetworkLayer, dissect, ndp};
-use komainu_tests::kit::{Behaviour, Client, Connection};
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
-
-use crate::traffic::{
+use komainu_tests::fixtures::forwarding::{
     BACKEND_NETWORK_AND_ROUTER_TOPOLOGY, FORWARDING_MODES, all_forwarding_modes_config, ports_for_mode,
     wait_for_backends, wait_until_all_modes_forward, with_lenient_health_checks,
 };
+use komainu_tests::kit::{Behaviour, Client, Connection};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
 
 /// The port of the backends that respond slowly.
 const SLOW_BACKEND_PORT: u16 = 9001;

@@ -20,9 +20,10 @@ use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
 use komainu_tests::bird::ROUTED_VIPS;
+use komainu_tests::fixtures::forwarding::{
+    FORWARDING_MODES, ports_for_mode, start_all_modes_cluster, wait_for_backends,
+};
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
-
-use super::traffic::{FORWARDING_MODES, ports_for_mode, start_all_modes_cluster, wait_for_backends};
 
 /// The MTU of the bottleneck link. It is above the IPv6 minimum.
 const SMALL_MTU: u32 = 1300;

@@ -18,13 +18,13 @@ use komainu_lab::traffic::http::{get, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_packet::segment::ArpNdpProber;
+use komainu_tests::fixtures::forwarding::{FORWARDING_MODES, ports_for_mode, wait_for_backends};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, standard_web_cluster_config, vip, with_tolerant_health_checks,
 };
 
 use crate::flow_sync::wait_for_flow_sync;
-use crate::traffic::{FORWARDING_MODES, ports_for_mode, wait_for_backends};
 
 /// Maps a host number to its IPv4 and IPv6 addresses on one network.
 type HostNumberToAddressesFn = fn(u8) -> [IpAddr; 2];

@@ -11,34 +11,17 @@ mod rejoining;
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::vip_monitor::VipClaimLog;
-use komainu_tests::{
-    GROUP_NAME, LONG_LEASE_AND_ELECTION_TOML, PEER_EXITED_LOG_MESSAGE, TestBed, TestCpuDemand,
-    standard_web_cluster_config, toml_with_extra_service, vip,
+use komainu_tests::fixtures::pair::{
+    apply_service_named_for_node, has_service, start_pair, start_pair_with_timing, wait_for_standalone_mode,
 };
+use komainu_tests::{GROUP_NAME, LONG_LEASE_AND_ELECTION_TOML, PEER_EXITED_LOG_MESSAGE, TestBed, vip};
 
 /// A wait that is longer than a node takes to enter standalone mode automatically.
 const STANDALONE_MODE_WAIT: Duration = Duration::from_secs(2);
 /// Time limit for ending a split brain once the two nodes exchange heartbeats again.
 const MAX_SPLIT_BRAIN_DURATION: Duration = Duration::from_secs(1);
-
-fn start_pair(policy: &str) -> TestBed {
-    start_pair_with_timing(policy, "")
-}
-
-fn start_pair_with_timing(policy: &str, timing: &str) -> TestBed {
-    let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };
-    let mut bed = TestBed::new_stopped(TestCpuDemand::Exclusive, topology);
-    let gateway = bed.client().ipv4_address(SERVICE_SEGMENT);
-    for node in ["lb1", "lb2"] {
-        bed.cluster.append_node_config(node, timing).unwrap();
-        bed.cluster.append_to_config_table(node, "service", &format!("gateway = \"{gateway}\"")).unwrap();
-        bed.cluster.append_to_config_table(node, "cluster", &format!("pair = \"{policy}\"")).unwrap();
-    }
-    bed.form_cluster(standard_web_cluster_config);
-    bed
-}
 
 /// Partitions the two balancers on the given networks.
 fn partition_balancers(bed: &TestBed, networks: &[&str]) {
@@ -47,63 +30,6 @@ fn partition_balancers(bed: &TestBed, networks: &[&str]) {
 
 fn heal_partition(bed: &TestBed, networks: &[&str]) {
     networks.iter().for_each(|n| bed.cluster.lab.heal_partition("lb1", "lb2", n).unwrap());
-}
-
-fn wait_for_standalone_mode(bed: &TestBed, node: &str, solo: bool) {
-    let what = if solo { "the node to enter standalone mode" } else { "the node to leave standalone mode" };
-    bed.cluster
-        .wait_for_status(node, what, CLUSTER_STATE_WAIT_TIMEOUT, |s| {
-            s.cluster.solo == solo && s.cluster.leader.is_some()
-        })
-        .unwrap();
-}
-
-/// Applies a configuration through `node` with a service that is named after that node. Returns the
-/// service's name.
-fn apply_service_named_for_node(bed: &TestBed, node: &str) -> String {
-    let name = format!("from-{node}");
-    let toml = toml_with_extra_service(&bed.cluster.lab, |service| service.name.clone_from(&name));
-    bed.cluster.try_apply_config(node, &toml).unwrap().require_success("apply").unwrap();
-    name
-}
-
-fn has_service(bed: &TestBed, node: &str, name: &str) -> bool {
-    bed.cluster.status(node).unwrap().services.iter().any(|s| s.name == name)
-}
-
-#[test]
-fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
-    let mut bed = start_pair("availability");
-    let owner = bed.wait_for_owner();
-    let other = bed.other_balancer(&owner);
-    assert_eq!(bed.cluster.status(&owner).unwrap().cluster.quorum, "pair-availability");
-    let refused = bed.cluster.run_cli_on_node(&other, &["node", "force", "--yes"]).unwrap();
-    assert!(!refused.status.success() && refused.stderr.contains("is reachable"), "{refused:?}");
-
-    let stream = bed.start_udp_stream();
-    for network in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-        bed.cluster.lab.unplug_cable(&owner, network).unwrap();
-    }
-    let died = bed.cluster.sigkill(&owner);
-    wait_for_standalone_mode(&bed, &other, true);
-    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
-    println!("replaced after {:?}", stream.stop().longest_packet_loss_after(died));
-    let status = bed.cluster.status(&other).unwrap();
-    assert!(status.has_warning("standalone_mode"), "{:?}", status.notices);
-    let service = apply_service_named_for_node(&bed, &other);
-
-    for network in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-        bed.cluster.lab.plug_cable(&owner, network).unwrap();
-    }
-    bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    wait_for_standalone_mode(&bed, &other, false);
-    wait_for("the returning node to receive the change", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        if has_service(&bed, &owner, &service) { Ok(()) } else { Err("not yet".to_owned()) }
-    })
-    .unwrap();
-    assert_eq!(bed.wait_for_owner(), other);
-    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 /// Regression test: the surviving node of a pair hung after a restart. Its configuration file

@@ -13,12 +13,12 @@ use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
+use komainu_tests::fixtures::forwarding::{wait_for_backends, with_lenient_health_checks};
 use komainu_tests::kit::{Client, Connection};
 use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, toml_with_extra_service, vip};
 use serde_json::Value;
 
 use crate::flow_sync::wait_for_flow_sync;
-use crate::traffic::{wait_for_backends, with_lenient_health_checks};
 
 /// The client's source ports for IPv4 and IPv6, both below the ephemeral range. The two ports
 /// differ because a closed port may not be free at once. A parallel test may have forked a child

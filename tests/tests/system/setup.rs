@@ -1,123 +1,18 @@
 //! `komainu setup` on unconfigured machines, and join codes.
 
-use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::net::TcpListener;
 use std::time::Duration;
 
 use komainu_lab::cluster::status::Status;
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::RequestLoop;
-use komainu_tests::https::tls_config_with_ca;
-use komainu_tests::kit::{Client, Request};
-use komainu_tests::{
-    GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address,
+use komainu_tests::fixtures::setup::{
+    create_join_code, run_setup, set_up_all_machines, set_up_first_machine,
 };
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address};
 
 use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_checks};
-
-/// Returns a lab whose machines have no node file.
-pub fn unconfigured_test_bed() -> TestBed {
-    let bed = TestBed::new_stopped(TestCpuDemand::Shared, StandardTopology::default());
-    for node in bed.cluster.node_names() {
-        std::fs::remove_file(bed.cluster.node_file_path(&node)).unwrap();
-    }
-    bed
-}
-
-/// Runs `komainu setup` on `node` without starting the daemon, because the lab has no systemd.
-pub fn run_setup(bed: &TestBed, node: &str, name: &str, options: &[&str]) -> CliOutput {
-    let args = setup_arguments(bed, node, name, options);
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    bed.cluster.run_offline_cli_command(node, &args).unwrap()
-}
-
-/// Returns the command line arguments for [`run_setup`].
-pub fn setup_arguments(bed: &TestBed, node: &str, name: &str, options: &[&str]) -> Vec<String> {
-    let file = bed.cluster.node_file_path(node).display().to_string();
-    let data = bed.cluster.data_dir_path(node).display().to_string();
-    let run = bed.cluster.node_file_path(node).with_file_name("run").display().to_string();
-    let mut args = vec!["setup", "--yes", "--no-start", "--config", &file];
-    if !options.contains(&"--replace") {
-        args.extend(["--name", name]);
-    }
-    args.extend(["--data-dir", &data, "--run-dir", &run]);
-    args.extend(options);
-    args.into_iter().map(str::to_owned).collect()
-}
-
-/// Sets up and starts the first machine. Also returns the service interface of `lb2` and a join
-/// code for `lb2`.
-pub fn start_first_machine() -> (TestBed, String, String) {
-    set_up_first_machine(&[("--peer", "lb2"), ("--witness", "wit")])
-}
-
-/// Like [`start_first_machine`], but with the given peer options.
-fn set_up_first_machine(others: &[(&str, &str)]) -> (TestBed, String, String) {
-    let mut bed = unconfigured_test_bed();
-    let interface = bed.host("lb1").interface_on_segment(SERVICE_SEGMENT).name.clone();
-    let mut options = vec!["--interface".to_owned(), interface];
-    // The node derives its own cluster address from the peers' addresses, which are not on the
-    // service network.
-    for (option, host) in others {
-        options.extend([(*option).to_owned(), bed.cluster.cluster_address(host).to_string()]);
-    }
-    let options: Vec<&str> = options.iter().map(String::as_str).collect();
-    run_setup(&bed, "lb1", "lb1", &options).require_success("setup").unwrap();
-    // Add the relaxed `[timing]` settings to the first node only. The join codes pass them on to
-    // the other machines.
-    bed.cluster.append_node_config("lb1", RELAXED_TIMING_TOML).unwrap();
-    bed.cluster.start("lb1").unwrap();
-    bed.cluster.wait_for_status("lb1", "the node to respond", CLUSTER_STATE_WAIT_TIMEOUT, |_| true).unwrap();
-    let interface = bed.host("lb2").interface_on_segment(SERVICE_SEGMENT).name.clone();
-    let balancer = create_join_code(&bed, "2", "balancer");
-    (bed, interface, balancer)
-}
-
-/// Sets up each of the three machines with one command and applies a configuration. Also returns
-/// the group's owner.
-fn set_up_all_machines() -> (TestBed, String) {
-    let (mut bed, interface, balancer) = start_first_machine();
-    run_setup(&bed, "lb2", "lb2", &["--join", &balancer, "--interface", &interface])
-        .require_success("setup")
-        .unwrap();
-    // The `komainu setup` command on the first machine has already specified this node's role.
-    // Without `--role`, the join code gets that role.
-    let witness: serde_json::Value =
-        bed.cluster.run_cli_and_parse_json("lb1", &["node", "invite", "3"]).unwrap();
-    assert_eq!(witness["role"], "witness");
-    run_setup(&bed, "wit", "wit", &["--join", witness["code"].as_str().unwrap()])
-        .require_success("setup")
-        .unwrap();
-    let owner = bed.form_cluster(web_config_with_lenient_checks);
-    (bed, owner)
-}
-
-pub fn create_join_code(bed: &TestBed, id: &str, role: &str) -> String {
-    let invited: serde_json::Value =
-        bed.cluster.run_cli_and_parse_json("lb1", &["node", "invite", id, "--role", role]).unwrap();
-    invited["code"].as_str().unwrap().to_owned()
-}
-
-#[test]
-fn one_command_per_machine_sets_up_a_pair_with_a_witness() {
-    let (bed, owner) = set_up_all_machines();
-
-    // Every node, including the ones that joined, has certificates for remote administration.
-    let tls = bed.cluster.node_file_path("lb1").with_file_name("tls");
-    let [ca, cert, key] = ["ca.crt", "admin.crt", "admin.key"].map(|f| tls.join(f).display().to_string());
-    for node in ["lb1", "lb2", "wit"] {
-        let url = format!("https://{}:7801", bed.host(node).ipv4_address(CLUSTER_SEGMENT));
-        let args = ["status", "--node", &url, "--ca", &ca, "--cert", &cert, "--key", &key];
-        let status =
-            bed.cluster.run_cli_on_lab_host("lb2", &args).unwrap().require_success("status").unwrap();
-        assert!(status.stdout.contains(&owner), "{}", status.stdout);
-        // The console presents a certificate from the same CA.
-        let console = (bed.host(node).ipv4_address(CLUSTER_SEGMENT), 7803).into();
-        let answer = bed.host("lb1").run_in_namespace(|| https_get(console, &tls.join("ca.crt"), "/login"));
-        assert!(answer.contains("komainu user add"), "{node}: {answer}");
-    }
-}
 
 /// Regression test: `node join` had already added a node. A request for that node's join code then
 /// failed, and the error advised running `node join`.
@@ -162,16 +57,6 @@ fn join_code_alone_adds_a_node_that_the_cluster_does_not_know() {
     let members: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb2", &["node", "list"]).unwrap();
     let witness = members.as_array().unwrap().iter().find(|m| m["name"] == "wit").unwrap();
     assert!(witness["role"] == "witness" && witness["voter"] == true, "{members}");
-}
-
-/// Fetches a page over HTTPS. The server must present a certificate for `address` from the CA in
-/// `authority`.
-fn https_get(address: SocketAddr, authority: &Path, path: &str) -> String {
-    let client = Client::new(address).timeout(CLUSTER_STATE_WAIT_TIMEOUT);
-    let mut connection =
-        client.tls(&tls_config_with_ca(authority), &address.ip().to_string()).connect().unwrap();
-    let response = Request::get(path).host(&address.to_string()).send_on(&mut connection);
-    response.map(|response| response.to_string()).unwrap_or_default()
 }
 
 /// Deletes all files of `node`, to simulate a new machine with the same address.

@@ -10,8 +10,7 @@ use komainu_lab::cluster::status::Status;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::TestBed;
-
-use crate::setup::{
+use komainu_tests::fixtures::setup::{
     create_join_code, run_setup, setup_arguments, start_first_machine, unconfigured_test_bed,
 };
 

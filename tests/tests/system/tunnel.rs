@@ -1,105 +1,102 @@
-//! Mode `tunnel`: backends in another network receive encapsulated packets and reply directly to
-//! clients.
+//! Packets that do not fit into a tunnel, or into a link on the way to the backend.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use komainu_lab::Lab;
+use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
-use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT};
-use komainu_lab::topology::{REMOTE_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_lab::traffic::http::{send_requests, upload};
-use komainu_lab::traffic::pinger::Pingers;
+use komainu_lab::topology::{REMOTE_SEGMENT, StandardTopology, addr};
+use komainu_lab::traffic::http::{get, upload};
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_lab::{Lab, standard};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::tunnel_service::{ENCAPSULATIONS, tunnel_service};
-use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
 
-mod path_mtu;
+/// The MTU of the link from the router to the backend. After encapsulation overhead, the tunnel's
+/// MTU is below the IPv6 minimum of 1280 bytes.
+const BOTTLENECK_LINK_MTU: u32 = 1300;
+/// The UDP payload that fills an IPv4 packet of 1500 bytes.
+const MTU_SIZED_UDP_PAYLOAD_LEN: usize = 1472;
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The backend has one address per encapsulation, so that each tunnel discovers its own MTU.
+const BACKEND_HOST_NUMBERS: [u8; 2] = [addr::CLIENT_HOST_NUMBER, addr::CLIENT_HOST_NUMBER + 1];
 
-/// The backend hosts and their network segments. One backend is behind the router, and the other is
-/// on the same segment as the VIP.
-const BACKEND_SEGMENTS: [(&str, &str); 2] = [("far", REMOTE_SEGMENT), ("be1", SERVICE_SEGMENT)];
-
-/// Returns an HTTP service for each encapsulation and address family, and TCP echo services.
-fn tunnel_services_config(lab: &Lab) -> ClusterConfigBuilder {
+/// Returns an HTTP service for each encapsulation and address family, and IPv4 UDP services.
+fn path_mtu_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
-    for family in [0, 1] {
-        for (encapsulation, port) in ENCAPSULATIONS.into_iter().chain([("ipip", ECHO_PORT)]) {
-            let service =
-                tunnel_service(lab, family, (encapsulation, port), &BACKEND_SEGMENTS, CHECK_INTERVAL_MS);
-            document = document.with_service(if port == ECHO_PORT {
-                with_tolerant_health_checks(service)
-            } else {
-                service
+    for (kind, host_number) in ENCAPSULATIONS.into_iter().zip(BACKEND_HOST_NUMBERS) {
+        for (family, address) in addr::remote_segment_addresses(host_number).into_iter().enumerate() {
+            let http = with_tolerant_health_checks(Service {
+                backends: vec![("far".to_owned(), (address, kind.1).into())],
+                ..tunnel_service(lab, family, kind, &[], standard::CHECK_INTERVAL_MS)
             });
+            if family == 0 {
+                let name = format!("udp-{}", kind.0);
+                document = document.with_service(Service { name, protocol: "udp", ..http.clone() });
+            }
+            document = document.with_service(http);
         }
     }
     document
 }
 
-fn tunnel_backends_in_another_network_reply_directly_to_clients() {
+/// Sends a full-size datagram without "don't fragment" to each UDP service, until the backend has
+/// received it intact.
+fn assert_mtu_sized_datagrams_arrive(bed: &TestBed) {
+    let payload: Vec<u8> = (0..MTU_SIZED_UDP_PAYLOAD_LEN).map(|n| (n % 251) as u8).collect();
+    let sender = bed.host("watch").run_in_namespace(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    for (kind, port) in ENCAPSULATIONS {
+        let at = SocketAddr::new(vip(0), port);
+        let receiver = bed.host("far").run_in_namespace(|| UdpSocket::bind(at)).unwrap();
+        receiver.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+        let mut buffer = [0; 2048];
+        let len = wait_for(&format!("a datagram through {kind}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+            sender.send_to(&payload, at).unwrap();
+            receiver.recv(&mut buffer).map_err(|e| e.to_string())
+        })
+        .unwrap();
+        assert_eq!(buffer[..len], payload);
+    }
+}
+
+fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
     let topology = StandardTopology {
-        service_segment_backend_count: 1,
+        service_segment_backend_count: 0,
         has_remote_client: true,
         ..StandardTopology::default()
     };
     let mut bed = TestBed::new_stopped(TestCpuDemand::Shared, topology);
     // The user-space tunnel endpoint does not accept packets with offloaded checksums.
     bed.client().disable_checksum_offload().unwrap();
-    let mut ends = BTreeMap::new();
-    for (name, _) in BACKEND_SEGMENTS {
-        ends.insert(name, TunnelEndpoint::open(bed.host(name), [vip(0), vip(1)]).unwrap());
-        let http = ENCAPSULATIONS.iter().flat_map(|(_, port)| [0, 1].map(|f| (vip(f), *port).into()));
-        let mut listens: Vec<ListenSpec> = http.map(ListenSpec::Http).collect();
-        // The backend on the service segment already runs echo servers.
-        if name == "far" {
-            listens.extend([0, 1].map(|f| ListenSpec::TcpEcho((vip(f), ECHO_PORT).into())));
-        }
-        let server = Server::start(bed.host(name), name, &listens).unwrap();
-        bed.backends.insert(format!("{name} by tunnel"), server);
-    }
-    let owner = bed.form_cluster(tunnel_services_config);
+    bed.host("watch").disable_checksum_offload().unwrap();
+    // This host never sets "don't fragment".
+    bed.host("watch").set_sysctl("ipv4/ip_no_pmtu_disc", "1").unwrap();
+    let far = bed.host("far");
+    let [v4, v6] = addr::remote_segment_addresses(BACKEND_HOST_NUMBERS[1]);
+    far.add_address(REMOTE_SEGMENT, v4, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.0).unwrap();
+    far.add_address(REMOTE_SEGMENT, v6, addr::IPV4_AND_IPV6_PREFIX_LENGTHS.1).unwrap();
+    let _endpoint = TunnelEndpoint::open(far, [vip(0), vip(1)]).unwrap();
     let all: Vec<SocketAddr> =
         ENCAPSULATIONS.iter().flat_map(|(_, port)| [0, 1].map(|f| (vip(f), *port).into())).collect();
-    let check = |what: &str, servers: &[&str]| {
-        for at in all.iter().copied() {
-            wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {
-                let counts = send_requests(bed.client(), at, 40, RESPONSE_TIMEOUT);
-                let by = counts.per_backend.keys().collect::<Vec<_>>();
-                if counts.failed == 0 && by == servers { Ok(()) } else { Err(format!("{at}: {counts:?}")) }
-            })
-            .unwrap();
-        }
-    };
-    check("both backends to serve", &["be1", "far"]);
-    for at in &all {
-        // A large upload makes the client discover the tunnel's MTU.
-        bed.client().run_in_namespace(|| upload(*at, 1 << 20, RESPONSE_TIMEOUT)).unwrap();
-    }
+    let listens: Vec<ListenSpec> = all.iter().copied().map(ListenSpec::Http).collect();
+    let _server = Server::start(far, "far", &listens).unwrap();
+    bed.form_cluster(path_mtu_config);
+    assert_mtu_sized_datagrams_arrive(&bed);
 
-    let talks = [0, 1].map(|family| {
-        let at = (vip(family), ECHO_PORT).into();
-        Pingers::start(bed.client(), at, 12, Duration::from_millis(20), RESPONSE_TIMEOUT).unwrap()
-    });
-    bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME]).unwrap();
-    bed.wait_for_owner_other_than(&owner);
-    for talks in talks {
-        assert!(talks.wait_for_replies(20, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", talks.report());
-        let ends = talks.stop();
-        assert!(ends.iter().all(|c| c.error.is_none()), "{ends:?}");
+    bed.host("router").set_mtu(REMOTE_SEGMENT, BOTTLENECK_LINK_MTU).unwrap();
+    // Test GUE second, because the client caches the path MTU to the VIP. GUE needs a smaller MTU
+    // than the first encapsulation, so it forces a new path MTU discovery.
+    for at in all {
+        wait_for("a response", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            bed.client().run_in_namespace(|| get(at, "/", RESPONSE_TIMEOUT)).map_err(|e| format!("{at}: {e}"))
+        })
+        .unwrap();
+        bed.client()
+            .run_in_namespace(|| upload(at, 256 << 10, UPLOAD_TIMEOUT))
+            .unwrap_or_else(|e| panic!("to {at} over the narrow link: {e}"));
     }
-
-    // Remove the remote backend's tunnel endpoint. Its health checks must fail, although the host
-    // still responds at its own address.
-    ends.remove("far");
-    bed.cluster.wait_for_backend_health("ipip-8001-0", "far", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    bed.cluster.wait_for_backend_health("gue-8002-0", "far", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    check("only be1 to serve after the other tunnel was removed", &["be1"]);
-    ends.insert("far", TunnelEndpoint::open(bed.host("far"), [vip(0), vip(1)]).unwrap());
-    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    check("both backends to serve after the tunnel was restored", &["be1", "far"]);
+    assert_mtu_sized_datagrams_arrive(&bed);
 }
 
-komainu_tests::system_on_every_lane!(tunnel_backends_in_another_network_reply_directly_to_clients);
+komainu_tests::system_on_every_lane!(oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link);

@@ -11,7 +11,6 @@ use super::fixture::{Release, Shop, service};
 const EXIT_STATUS_BAD: i32 = 3;
 
 #[test]
-#[ignore = "needs nginx"]
 fn only_the_allowed_number_of_ten_simultaneous_drains_succeeds() {
     let shop = Shop::start_with(|lab| {
         let mut pool = service(lab, "pool", "nat", 81);

@@ -11,6 +11,7 @@ use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http::{download, upload};
 use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::fixtures::forwarding::assert_fragmented_datagrams_are_answered;
 use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, udp_echo_address, vip};
 use nix::sys::signal::Signal;
@@ -22,7 +23,6 @@ use super::fixture::{
     wait_until_healthy, wait_until_served,
 };
 use super::programs::{DNS_PORT, LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES, resolve_over_udp, start_nginx};
-use crate::traffic::assert_fragmented_datagrams_are_answered;
 
 /// Health check settings that are tolerant enough that a short stall of the test machine does not
 /// move the VIP.

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_tests::fixtures::setup::run_setup;
 use komainu_tests::{GROUP_NAME, TestCpuDemand};
 
 use super::site::Site;
-use crate::setup::run_setup;
 
 #[test]
 fn node_that_missed_a_rotation_is_locked_out_until_it_gets_a_join_code() {

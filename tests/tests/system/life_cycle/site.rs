@@ -10,6 +10,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Sta
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::get;
+use komainu_tests::fixtures::setup::run_setup;
 use komainu_tests::http_service::{CA_FILE, https_service, issue_pem_bundle, proxy_pids};
 use komainu_tests::https::{HttpsConnection, RequestRepeater, tls_config_with_ca};
 use komainu_tests::pki::CertificateAuthority;
@@ -20,8 +21,6 @@ use komainu_tests::{
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-
-use crate::setup::run_setup;
 
 const HOST_NAME: &str = "www.example.test";
 

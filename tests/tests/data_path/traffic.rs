@@ -1,9 +1,6 @@
 //! The data path carries real TCP and UDP traffic intact between hosts, in every forwarding mode
 //! and both address families.
 
-// A failed setup step should fail the test, so helpers may call `unwrap`.
-#![allow(clippy::unwrap_used)]
-
 use std::io::{Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};

@@ -1,9 +1,6 @@
 //! The data path and its host: which configurations it rejects, and how it handles interfaces that
 //! appear and disappear.
 
-// A failed setup step should fail the test, so helpers may call `unwrap`.
-#![allow(clippy::unwrap_used)]
-
 use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::Arc;

@@ -3,9 +3,6 @@
 //!
 //! `KOMAINU_SEEDS=500` sets the number of seeds.
 
-// A failed setup step should fail the test, so helpers may call `unwrap`.
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{Read, Write};

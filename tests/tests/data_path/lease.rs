@@ -1,9 +1,6 @@
 //! Without a lease the data path must not forward packets, answer ARP or neighbour discovery, or
 //! announce VIPs.
 
-// A failed setup step should fail the test, so helpers may call `unwrap`.
-#![allow(clippy::unwrap_used)]
-
 use std::io::Read;
 use std::net::{IpAddr, UdpSocket};
 use std::process::Command;
