@@ -8,6 +8,10 @@ updates:
     # Most advisories concern indirect dependencies.
     allow:
       - dependency-type: all
+    # Its minor version selects a Unicode backend. See tests/Cargo.toml.
+    ignore:
+      - dependency-name: idna_adapter
+        update-types: ["version-update:semver-minor"]
     groups:
       compatible:
         update-types: [minor, patch]
