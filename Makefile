@@ -18,10 +18,14 @@ SEEDS ?= 10000
 NAME :=
 ONLY :=
 LIST :=
+# The time limit of each job of the tests, in minutes. By default, it follows from tests/table.txt.
+LIMIT :=
 RUNNER := python3 -B -u tests/runner
-SELECTION = $(NAME) $(if $(ONLY),--only '$(ONLY)') $(if $(SEED),--seed $(SEED)) $(if $(LIST),--list)
+SELECTION = $(NAME) $(if $(ONLY),--only '$(ONLY)') $(if $(SEED),--seed $(SEED)) $(if $(LIST),--list) $(if $(LIMIT),--limit $(LIMIT))
 # The cargo profile of `make test`. All other tests use `dev`.
 TEST_PROFILE ?= quick
+# Cargo builds the workspace again if its wrapper changes, so every build of the profile `quick` needs this.
+FAST_FIRST_BUILD := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/tests/rustc-first-build.sh"
 MUTATE ?=
 FUZZ_SECONDS ?= 600
 FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/fuzz_targets/*.rs)))
@@ -57,7 +61,7 @@ Test
   make lint           check formatting, clippy and licences
 
 Long runs
-  make release-test   run the tests for a release, in addition to those of CI
+  make release-test   run every test except the long runs, on the optimised daemon
   make chaos          inject failures, and compare with keepalived
   make sim            simulate thousands of clusters
   make soak           look for failovers and leaks under load
@@ -79,7 +83,7 @@ setup: ## install missing packages needed to build Komainu and run the demo
 # dependencies the same features. Install and benchmark the binary from `make build` instead.
 demo: ## run a whole cluster on this machine and measure its failovers; ARGS=--keep leaves it running with its console
 	@deploy/setup.sh demo
-	cargo build --profile quick --workspace --bin komainu --test golden
+	$(FAST_FIRST_BUILD) cargo build --profile quick --workspace --bin komainu --test golden
 	$(AS_ROOT) target/quick/komainu demo $(ARGS)
 
 docs: ## build the manual as a searchable site in target/site
@@ -139,14 +143,14 @@ image: deb ## build a Debian 13 VM image with the package: target/image/komainu.
 	$(AS_ROOT) deploy/image/build.sh target/debian/komainu_*.deb target/image
 
 test: ## run the unit and property tests and the core system tests; NAME=unit runs only the former (needs root or sudo)
-	@deploy/setup.sh test
-	$(RUNNER) core $(SELECTION) --profile $(TEST_PROFILE)
+	@deploy/setup.sh core
+	$(if $(filter quick,$(TEST_PROFILE)),$(FAST_FIRST_BUILD)) $(RUNNER) core $(SELECTION) --profile $(TEST_PROFILE)
 
 test-ci: ## run what CI runs (needs root or sudo)
 	@deploy/setup.sh test
 	$(RUNNER) ci $(SELECTION)
 
-release-test: ## run a share of what CI leaves out, which SEED selects; a repeated run resumes; LIST=1 only checks the table and lists the tests (needs root or sudo)
+release-test: ## run every test except the long runs, on the optimised daemon or KOMAINU_BIN; a repeated run resumes; SEED selects the samples; LIST=1 only checks the table and lists the tests (needs root or sudo)
 	@deploy/setup.sh test
 	$(RUNNER) release $(SELECTION)
 
@@ -161,9 +165,9 @@ lint: ## check formatting, run clippy, mypy and shellcheck, and run cargo-deny i
 	cargo fmt --manifest-path node/dns/Cargo.toml --check
 	clang-format --dry-run --Werror packet/bpf/*.[ch] tests/bpf/*.c
 	mypy --strict --cache-dir target/mypy tests/runner
-	shellcheck .ci/run tests/*.sh
+	shellcheck .ci/run .ci/controller tests/*.sh
 	cargo clippy --workspace --all-targets -- -D warnings
-	cargo clippy $(CONTROLLER) --all-targets -- -D warnings
+	.ci/controller cargo clippy $(CONTROLLER) --all-targets -- -D warnings
 	cargo clippy $(DNS) --all-targets -- -D warnings
 	@if command -v cargo-deny >/dev/null 2>&1; then cargo deny check bans licenses sources && \
 	    cargo deny --manifest-path node/kubernetes/Cargo.toml check bans licenses sources && \

@@ -13,7 +13,8 @@
 #   deploy/setup.sh demo      run the demo
 #   deploy/setup.sh docs      build the manual as a site (only mdBook, without the build tools)
 #   deploy/setup.sh lint      run the linters
-#   deploy/setup.sh test      run the tests
+#   deploy/setup.sh core      run the tests of `make test`
+#   deploy/setup.sh test      run the tests of CI
 #   deploy/setup.sh container run the witness's image in podman
 #   deploy/setup.sh browser   run the tests of the console in a browser
 #   deploy/setup.sh http      run the tests that use a browser and testssl.sh
@@ -48,6 +49,7 @@ case "${1:-build}" in
     demo) want="build root" ;;
     docs) want="" ;;
     lint) want="build dns lint" ;;
+    core) want="build root core" ;;
     test) want="build root test" ;;
     container) want="build root test witness container" ;;
     browser) want="build root test browser" ;;
@@ -115,18 +117,21 @@ runc|runc|is podman's runtime
 iptables|iptables|publishes the ports of a container
 TXT
             ;;
-        test) cat <<'TXT'
+        core) cat <<'TXT'
 python3|python3|runs the test runner
 curl|curl|sends HTTP requests through the VIP
+ip|iproute2|changes interfaces while the data path uses them
+haproxy|haproxy|proxies services in mode http
+openssl|openssl|creates keys, and checks that old TLS versions are rejected
+TXT
+        ;;
+        test) needs core; cat <<'TXT'
 jq|jq|used by the hooks for Azure and Hetzner Cloud
-ip|iproute2|renames an interface while the data path uses it
 nft|nftables|provides a host firewall on a balancer
 /etc/protocols|netbase|lets nft resolve protocol names
 nginx|nginx-light|is a second web server behind the HTTP services
-haproxy|haproxy|proxies services in mode http
 apache2|apache2-bin|backend web server for HTTP tests; only the binary, no service is started
 bird|bird2|announces VIPs over BGP and acts as the upstream router
-openssl|openssl|checks that old TLS versions are rejected
 pebble|pebble|ACME certificate authority for tests
 tinyproxy|tinyproxy-bin|outbound proxy for tests; only the binary, no service is started
 redis-check-rdb|redis-tools|contains the Redis server; only the binary, no service is started

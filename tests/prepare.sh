@@ -28,14 +28,14 @@ case $need in
     bin:*) "${build[@]}" --bin "${need#bin:}" ;;
     release:*) tests/golden/build.sh "${need#release:}" ;;
     controller) cargo build "${controller[@]}" ;;
-    controller-tests) cargo test --no-run "${controller[@]}" ;;
+    controller-tests) .ci/controller cargo test --no-run "${controller[@]}" ;;
     dns-servers)
         deploy/setup.sh dns-servers
         cargo build "${dns[@]}"
         ;;
     optimised)
-        cargo build --release --package komainu-node --package komainu-tools --bin komainu
-        set_variable KOMAINU_BIN "$PWD/target/release/komainu"
+        [ -n "${KOMAINU_BIN:-}" ] || cargo build --release --package komainu-node --package komainu-tools --bin komainu
+        set_variable KOMAINU_BIN "$(realpath "${KOMAINU_BIN:-${CARGO_TARGET_DIR:-target}/release/komainu}")"
         ;;
     arm64)
         deploy/setup.sh platforms

@@ -22,31 +22,7 @@ jobs:
     uses: ./.github/workflows/ci.yml
   release-test:
     needs: version
-    runs-on: ubuntu-latest
-    # This job begins without a cache.
-    timeout-minutes: 240
-    # The tests need Debian's server packages, and create namespaces and containers.
-    container:
-      image: rust:1-bookworm
-      options: --privileged --init
-    env:
-      CARGO_INCREMENTAL: "0"
-      CARGO_PROFILE_DEV_DEBUG: "false"
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
-      - name: Let git read a checkout that belongs to another user
-        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: make release-test
-      - uses: actions/upload-artifact@v6
-        if: always()
-        with:
-          name: test-logs
-          path: target/test-logs
+    uses: ./.github/workflows/release-test.yml
   packages:
     needs: version
     strategy:

@@ -4,21 +4,35 @@ import argparse
 import os
 import sys
 import time
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import mkdtemp
 
-from budgets import check_ci_budget, check_release_budget
+from budgets import check_ci_budget
 from execution import Executor, treat_sigterm_as_interrupt
 from jobs import Job, group_into_jobs
 from matching import Test, assign_tests, check_programs, names_program
+from modules import check_modules
 from programs import Program, Target, build, find_targets
-from report import print_release_plan, print_results, print_tests
-from rotation import default_seed, release_tests
+from report import format_coverage, print_release_plan, print_results, print_tests
 from scheduling import in_background, run_in_order, run_overlapping, run_resuming
-from table import TABLE_PATH, Row, RunnerError, parse_table
+from table import OPTIMISED_DAEMON, TABLE_PATH, Row, RunnerError, parse_table
 
 LOG_DIRECTORY: Path = Path("target/test-logs")
+# Short jobs limit what the release test loses if a test hangs or the machine fails.
+RELEASE_JOB_SECONDS: int = 600
+
+
+@dataclass
+class Plan:
+    jobs: list[Job] = field(default_factory=list)
+    # The tests that the release test leaves out.
+    long_runs: list[Test] = field(default_factory=list)
+
+
+def default_seed() -> int:
+    """Counts the releases, so that the seed stays the same until the next one."""
+    return len(Path("tests/golden/releases.txt").read_text().splitlines())
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -28,6 +42,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", default="", help="run only the tests whose names contain this text")
     parser.add_argument("--seed", type=int, default=default_seed())
     parser.add_argument("--profile", default="dev", help="the cargo profile")
+    parser.add_argument("--limit", type=int, default=0, help="the time limit of each job in minutes")
     parser.add_argument("--list", action="store_true", help="check the table, and list the selected tests")
     return parser.parse_args()
 
@@ -41,8 +56,15 @@ def select_rows(rows: list[Row], mode: str, suites: list[str]) -> list[Row]:
     if mode == "core":
         return [row for row in rows if row.when == "core"]
     if mode == "ci":
-        return [row for row in rows if row.when in ("core", "ci")]
+        return [row for row in rows if row.runs_in_ci]
     return rows
+
+
+def with_optimised_daemon(row: Row) -> Row:
+    """A command names the programs that it runs, so it stays as it is."""
+    if row.command or "debug" in row.flags or OPTIMISED_DAEMON in row.needs:
+        return row
+    return replace(row, needs=(*row.needs, OPTIMISED_DAEMON))
 
 
 def build_beside(early: list[Job], targets: list[Target], rows: list[Row], executor: Executor) -> list[Program]:
@@ -58,41 +80,42 @@ def build_beside(early: list[Job], targets: list[Target], rows: list[Row], execu
     return programs
 
 
-def run(arguments: argparse.Namespace, executor: Executor, jobs: list[Job]) -> list[str]:
-    """Adds the jobs to `jobs` and runs them. Returns the errors in the table."""
+def run(arguments: argparse.Namespace, executor: Executor, plan: Plan) -> list[str]:
+    """Fills the plan and runs its jobs. Returns the errors in the table."""
     table = parse_table(TABLE_PATH.read_text())
-    rows = select_rows(table, arguments.mode, arguments.suites)
-    targets = find_targets()
-    errors = check_programs(table, targets)
     is_release = arguments.mode == "release"
-    # The rotation depends on the tests of all suites.
-    built_rows = [row for row in table if row.period] if is_release else rows
-    targets = [target for target in targets if any(names_program(row, table, target.name) for row in built_rows)]
+    all_rows = [with_optimised_daemon(row) for row in table.rows] if is_release else table.rows
+    rows = select_rows(all_rows, arguments.mode, arguments.suites)
+    all_targets = find_targets()
+    errors = check_programs(all_rows, all_targets)
+    targets = [target for target in all_targets if any(names_program(row, all_rows, target.name) for row in rows)]
     if arguments.mode == "ci" and not arguments.list:
         early_rows = [row for row in rows if row.command and "early" in row.flags]
-        jobs += group_into_jobs([Test(row, None, row.command) for row in early_rows])
+        plan.jobs += group_into_jobs([Test(row, None, row.command) for row in early_rows])
         rows = [row for row in rows if row not in early_rows]
-        programs = build_beside(jobs, targets, rows, executor)
+        programs = build_beside(plan.jobs, targets, rows, executor)
     else:
         programs = build(targets, arguments.profile, [])
 
-    tests, mismatches = assign_tests(table, programs)
+    tests, mismatches = assign_tests(all_rows, programs)
     errors += mismatches + check_ci_budget(tests)
-    candidates = release_tests(tests, arguments.seed) if is_release else tests
+    if arguments.mode in ("ci", "release") and not arguments.suites:
+        errors += check_modules(all_rows, table.exemptions, all_targets, tests)
     lines = {row.line for row in rows}
-    selected = [test for test in candidates if test.row.line in lines and arguments.only in test.name]
-    if not selected and not jobs:
-        return [*errors, "no test is selected"]
+    selected = [test for test in tests if test.row.line in lines and arguments.only in test.name]
     if is_release:
-        errors += check_release_budget(tests)
-        print_release_plan(table, tests, selected, arguments.seed)
+        plan.long_runs = [test for test in selected if test.row.when == "long"]
+        selected = [test for test in selected if test.row.when != "long"]
+        print_release_plan(selected, arguments.seed)
+    if not selected and not plan.jobs:
+        return [*errors, "no test is selected"]
     if arguments.list:
         print_tests(selected)
     if arguments.list or is_release and errors:
         return errors
 
-    new_jobs = group_into_jobs(selected)
-    jobs += new_jobs
+    new_jobs = group_into_jobs(selected, RELEASE_JOB_SECONDS) if is_release else group_into_jobs(selected)
+    plan.jobs += new_jobs
     schedules = {"core": run_in_order, "ci": run_overlapping, "release": run_resuming, "suite": run_in_order}
     schedules[arguments.mode](executor, new_jobs)
     return errors
@@ -107,20 +130,27 @@ def main() -> int:
     LOG_DIRECTORY.mkdir(parents=True, exist_ok=True)
     logs = Path(mkdtemp(prefix=time.strftime("%Y%m%d-%H%M-"), dir=LOG_DIRECTORY))
     is_suite = arguments.mode == "suite"
-    executor = Executor(arguments.seed, logs, allows_overrides=is_suite, shows_output=arguments.mode != "release")
-    jobs: list[Job] = []
+    is_release = arguments.mode == "release"
+    executor = Executor(
+        arguments.seed, logs, allows_overrides=is_suite, shows_output=not is_release, limit_seconds=arguments.limit * 60
+    )
+    plan = Plan()
     start = time.monotonic()
     try:
-        errors = run(arguments, executor, jobs)
+        errors = run(arguments, executor, plan)
     except RunnerError as error:
         errors = [str(error)]
     except KeyboardInterrupt:
         errors = ["the run was interrupted"]
-    if jobs:
-        print_results(jobs, time.monotonic() - start)
+    if plan.jobs:
+        print_results(plan.jobs, time.monotonic() - start)
+    if plan.jobs and is_release:
+        print(format_coverage(plan.jobs, plan.long_runs))
+        if arguments.suites or arguments.only:
+            print("These numbers cover only the tests that NAME and ONLY select.")
     for message in errors:
         print(f"error: {message}", file=sys.stderr)
-    return 1 if errors or any(job.remaining for job in jobs) else 0
+    return 1 if errors or any(job.remaining for job in plan.jobs) else 0
 
 
 if __name__ == "__main__":

@@ -1,26 +1,24 @@
-"""Keeps the times in the table within the limits of CI and of the release test."""
+"""Limits the time of CI's system tests, and the time of each job."""
 
-import math
+from jobs import Job
+from matching import Test, total_seconds
 
-from matching import Test
-from rotation import periods, release_tests, total_seconds
-
-CI_SYSTEM_TEST_SECONDS: int = 900
-# The release test may take 90 minutes. The remainder is for builds and for errors in the estimates.
-RELEASE_TEST_MINUTES: int = 75
+CI_SYSTEM_TEST_SECONDS: int = 1060
+HOUR_SECONDS: int = 3600
+# A need may build every earlier release, at idle priority.
+NEED_LIMIT_SECONDS: int = 3 * HOUR_SECONDS
 
 
 def check_ci_budget(tests: list[Test]) -> list[str]:
-    system_tests = [test for test in tests if test.row.program == "system"]
-    seconds = total_seconds([test for test in system_tests if test.row.when in ("core", "ci")])
+    seconds = total_seconds([test for test in tests if test.row.runs_in_ci and "system" in test.row.suites])
     if seconds <= CI_SYSTEM_TEST_SECONDS:
         return []
     return [f"the system tests of CI take {seconds} s, but at most {CI_SYSTEM_TEST_SECONDS} s are allowed"]
 
 
-def check_release_budget(tests: list[Test]) -> list[str]:
-    for seed in range(math.lcm(*periods(tests))):
-        minutes = total_seconds(release_tests(tests, seed)) // 60
-        if minutes > RELEASE_TEST_MINUTES:
-            return [f"the release test takes {minutes} minutes with seed {seed}, but may take {RELEASE_TEST_MINUTES}"]
-    return []
+def time_limit_seconds(job: Job) -> int:
+    """The limit ends a job that hangs. A slow and busy machine must stay far below it."""
+    if any(test.row.when == "long" for test in job.tests):
+        return 24 * HOUR_SECONDS
+    expected = total_seconds(job.tests)
+    return HOUR_SECONDS // 2 + 4 * expected if expected else HOUR_SECONDS

@@ -1,9 +1,10 @@
 """Groups the tests that can share one process, and reads their results from its output."""
 
+import math
 import re
 from dataclasses import dataclass, field
 
-from matching import Test
+from matching import Test, total_seconds
 from programs import Program
 from table import Row
 
@@ -18,8 +19,13 @@ class Job:
     program: Program | None
     tests: list[Test] = field(default_factory=list)
     passed: set[str] = field(default_factory=set)
+    failed: set[str] = field(default_factory=set)
+    # Why the other tests have no result.
+    obstacle: str = "The run was interrupted."
     result: str = "not run"
     seconds: float = 0
+    # The number of earlier jobs that were split from the same group of tests.
+    part: int = 0
 
     @property
     def title(self) -> str:
@@ -32,14 +38,24 @@ class Job:
         return [test.name for test in self.tests if test.name not in self.passed]
 
 
-def group_into_jobs(tests: list[Test]) -> list[Job]:
-    jobs: dict[object, Job] = {}
+def group_into_jobs(tests: list[Test], max_seconds: float = math.inf) -> list[Job]:
+    """A job takes no further test once its tests are expected to take `max_seconds`."""
+    groups: dict[object, list[Job]] = {}
     for test in tests:
         row = test.row
-        key = (test.program, row.command, row.flags, row.needs, row.settings, row.when == "core")
-        job = jobs.setdefault(key, Job(row, test.program))
-        job.tests.append(test)
-    return list(jobs.values())
+        key = (test.program, row.command, row.flags, frozenset(row.needs), row.settings, row.when == "core")
+        group = groups.setdefault(key, [])
+        if not group or total_seconds(group[-1].tests) >= max_seconds:
+            group.append(Job(row, test.program, part=len(group)))
+        group[-1].tests.append(test)
+    return [job for group in groups.values() for job in group]
+
+
+def failed_tests(names: list[str], output: str) -> set[str]:
+    """Returns the tests that a program has reported as failed."""
+    reported = re.findall(r"^test (\S+) \.\.\. FAILED$", output, re.MULTILINE)
+    summary = FAILURE_SUMMARY.search(output)
+    return set(names).intersection(summary["failed"].split() if summary else reported)
 
 
 def passed_tests(names: list[str], output: str, status: int | None) -> set[str]:

@@ -15,6 +15,14 @@ class Test:
     program: Program | None
     name: str
 
+    @property
+    def label(self) -> str:
+        return f"{self.program.name if self.program else '$'} {self.name}"
+
+
+def total_seconds(tests: list[Test]) -> int:
+    return sum(test.row.seconds for test in tests)
+
 
 def names_program(row: Row, rows: list[Row], name: str) -> bool:
     """A wildcard leaves out the programs that another row takes whole, so that they need no build."""

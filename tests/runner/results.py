@@ -9,26 +9,30 @@ from jobs import Job
 from programs import output_of
 
 RESULTS_DIRECTORY: Path = Path("target/test-results")
-# These files cannot change the result of a test.
+# These files cannot change the result of most tests.
 UNRELATED: tuple[str, ...] = (":!*.md", ":!docs", ":!.github", ":!tests/table.txt", ":!tests/runner")
+# These suites check the manual and the runner, so any file can change their results.
+SUITES_THAT_READ_ALL: frozenset[str] = frozenset({"unit", "programs", "runner"})
 
 
-def result_file(job: Job, seed: int) -> Path:
+def result_file(job: Job, seed: int, daemon: str | None) -> Path:
     """Returns the list of passed tests. Its name is a hash of what their results depend on."""
     row = job.row
     inputs = [row.command, *row.settings, *row.needs, *sorted(row.flags)]
     if any("SEED" in text for text in inputs):
         inputs.append(str(seed))
     inputs += sorted(f"{name}={value}" for name, value in os.environ.items() if name.startswith("KOMAINU_"))
-    if "KOMAINU_BIN" in os.environ:
-        inputs.append(file_hash(Path(os.environ["KOMAINU_BIN"])))
+    if daemon:
+        inputs.append(file_hash(Path(daemon)))
+    if SUITES_THAT_READ_ALL.intersection(suite for test in job.tests for suite in test.row.suites):
+        inputs.append(source_hash())
     if job.program:
         inputs.append(file_hash(job.program.executable))
         inputs.append(file_hash(job.program.executable.parent.with_name("komainu")))
-        inputs.append(source_hash("tests", "deploy", ":!*.rs"))
+        inputs.append(source_hash("tests", "deploy", ":!*.rs", *UNRELATED))
     else:
         # A command builds its own programs, so their sources stand in for them.
-        inputs.append(source_hash(":!tests/tests"))
+        inputs.append(source_hash(":!tests/tests", *UNRELATED))
     if "kubernetes" in row.needs:
         inputs.append(source_hash("node/kubernetes"))
     if "dns-servers" in row.needs:
@@ -47,7 +51,7 @@ def save_passed(path: Path, names: set[str]) -> None:
 
 @cache
 def source_hash(*pathspecs: str) -> str:
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *pathspecs, *UNRELATED]
+    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *pathspecs]
     paths = sorted(Path(name) for name in output_of(command).split("\0"))
     return text_hash([f"{path} {file_hash(path)}" for path in paths if path.is_file()])
 

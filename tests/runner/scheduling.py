@@ -1,5 +1,6 @@
 """Decides in which order jobs run, and which of them run beside others."""
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -8,6 +9,7 @@ from threading import Thread
 from execution import IS_ROOT, Executor
 from jobs import Job
 from results import load_passed, result_file, save_passed
+from table import OPTIMISED_DAEMON
 
 
 @contextmanager
@@ -55,9 +57,15 @@ def run_overlapping(executor: Executor, jobs: list[Job]) -> None:
     run_in_order(executor, last)
 
 
+def chosen_daemon(executor: Executor, job: Job) -> str | None:
+    """Returns the binary that the job tests instead of the debug build, and builds it if necessary."""
+    variables = executor.variables_of(job, OPTIMISED_DAEMON) if OPTIMISED_DAEMON in job.row.needs else None
+    return (variables or os.environ).get("KOMAINU_BIN")
+
+
 def run_resuming(executor: Executor, jobs: list[Job]) -> None:
     """Runs only the tests that have not yet passed on this code."""
-    paths = [result_file(job, executor.seed) for job in jobs]
+    paths = [result_file(job, executor.seed, chosen_daemon(executor, job)) for job in jobs]
     for job, path in zip(jobs, paths):
         job.passed = load_passed(path)
         if not job.remaining:

@@ -1,18 +1,22 @@
 """Tests the rules that keep the runner from losing a test or a failure."""
 
+import io
 import os
 import select
 import subprocess
 import sys
 import tempfile
 import unittest
+from contextlib import redirect_stdout
 from pathlib import Path
 
-from budgets import check_ci_budget, check_release_budget
-from jobs import passed_tests
+from budgets import CI_SYSTEM_TEST_SECONDS, check_ci_budget, time_limit_seconds
+from execution import Executor
+from jobs import failed_tests, group_into_jobs, passed_tests
 from matching import Test, assign_tests, check_programs
+from modules import check_modules
 from programs import Program, Target
-from rotation import release_tests
+from report import format_coverage
 from table import RunnerError, parse_table
 
 RUN_ONE_ROW: str = """
@@ -25,37 +29,87 @@ executor.run(jobs.Job(table.parse_row(1, sys.argv[2]), None))
 
 def assign(table: str) -> tuple[list[Test], list[str]]:
     program = Program("system", Path(), Path(), ("a::one", "a::two", "b::one", "b::long"), frozenset({"b::long"}))
-    return assign_tests(parse_table(table), [program])
+    return assign_tests(parse_table(table).rows, [program])
+
+
+def module_errors(text: str) -> str:
+    """Checks a workspace with the programs `system` and `other`, of which only the first is built."""
+    table = parse_table(text)
+    targets = [Target(name, "", Path(), "") for name in ("system", "other")]
+    return "\n".join(check_modules(table.rows, table.exemptions, targets, assign(text)[0]))
 
 
 class RunnerTests(unittest.TestCase):
     def test_first_matching_row_gets_a_test(self) -> None:
-        tests, errors = assign("ci s 1 - system a::two\nrelease s 1 - system *\nnamed s - ignored system *")
+        tests, errors = assign("ci s 1 - system a::two\nrelease s 1 - system *\nlong s - ignored system * # x")
         self.assertEqual(errors, [])
         found = [f"{test.row.when} {test.name}" for test in tests]
-        self.assertEqual(found, ["ci a::two", "release a::one", "release b::one", "named b::long"])
+        self.assertEqual(found, ["ci a::two", "release a::one", "release b::one", "long b::long"])
 
     def test_unmatched_patterns_and_tests_are_errors(self) -> None:
         _, errors = assign("ci s 1 - system a::* a::one\nrelease s 1 again system b::*")
         self.assertRegex("\n".join(errors), r"a::one matches no test.*\n.*ignored test system b::long\n.*b::one$")
 
     def test_unknown_and_unlisted_programs_are_errors(self) -> None:
-        errors = check_programs(parse_table("ci s - - old *"), [Target("new", "", Path(), "")])
+        errors = check_programs(parse_table("ci s - - old *").rows, [Target("new", "", Path(), "")])
         self.assertRegex("\n".join(errors), r"no test program old\n.*no row has the test program new")
 
     def test_invalid_rows_are_rejected(self) -> None:
-        for row in ["weekly s 1 - p *", "1/0 s 1 - p *", "release s - - p *", "ci s 1 - p", "ci s 1"]:
+        for row in ["weekly s 1 - p *", "release s - - p *", "ci s 1 - p", "ci s 1"]:
             self.assertRaises(RunnerError, parse_table, row)
 
-    def test_consecutive_seeds_run_each_rotating_test_once(self) -> None:
-        tests, _ = assign("1/3 s 7 - system *\n1/3 s 1 ignored system *\n1/3 s 9 - $ true")
-        selected = [test for seed in (10, 11, 12) for test in release_tests(tests, seed)]
-        self.assertCountEqual(selected, tests)
+    def test_long_runs_and_exemptions_need_a_reason(self) -> None:
+        for row in ["long s - - p *", "long s - - $ true # ", "no-ci p m", "no-ci p # why"]:
+            self.assertRaises(RunnerError, parse_table, row)
+        soak = parse_table("long s - - $ make soak  # It is slow.").rows[0]
+        self.assertEqual((soak.command, soak.reason), ("make soak", "It is slow."))
 
-    def test_exceeded_budgets_are_errors(self) -> None:
-        tests, _ = assign("ci s 301 - system *\n1/4 s 6000 ignored system *")
-        self.assertTrue(check_ci_budget(tests))
-        self.assertTrue(check_release_budget(tests))
+    def test_module_needs_a_test_in_ci_or_a_reason(self) -> None:
+        table = "ci s 1 - system a::one\nrelease s 1 - system *\nrelease s 1 - other *\n"
+        self.assertRegex(module_errors(table), r"^.*other \* has no test in CI.*\n.*system b has no test in CI.*$")
+        table += "no-ci system b # why\nno-ci other * # why\n"
+        self.assertEqual(module_errors(table), "")
+        self.assertRegex(module_errors(table + "no-ci system a # why"), r"^.*:6: system a has a test in CI.*$")
+
+    def test_exceeded_budget_is_an_error(self) -> None:
+        third = CI_SYSTEM_TEST_SECONDS // 3
+        self.assertFalse(check_ci_budget(assign(f"ci system {third} - system *")[0]))
+        self.assertTrue(check_ci_budget(assign(f"ci system {third + 1} - system *")[0]))
+
+    def test_split_jobs_keep_every_test_and_have_their_own_logs(self) -> None:
+        tests, _ = assign("release s 300 - system *")
+        jobs = group_into_jobs(tests, 600)
+        self.assertEqual([job.remaining for job in jobs], [["a::one", "a::two"], ["b::one"]])
+        executor = Executor(0, Path(), False, False)
+        self.assertNotEqual(executor.log_path(jobs[0]), executor.log_path(jobs[1]))
+        self.assertGreater(time_limit_seconds(jobs[0]), time_limit_seconds(jobs[1]))
+
+    def test_coverage_names_each_test_without_a_result(self) -> None:
+        tests, _ = assign("release s 1 - system *\nlong s - ignored system * # It is slow.")
+        [job] = group_into_jobs(tests[:3])
+        job.passed = {"a::one", "test_of_another_job"}
+        job.failed = failed_tests(job.remaining, "test a::two ... FAILED\n")
+        job.obstacle = "It hung."
+        report = format_coverage([job], tests[3:])
+        self.assertRegex(report, r"system b::one\n +It hung\.\n.*system b::long\n.*It is slow\.\nfailed: system a::two\n")
+        self.assertTrue(report.endswith("\n2 of 4 tests ran: 1 passed and 1 failed."), report)
+
+    def test_time_limit_ends_the_whole_process_group(self) -> None:
+        if os.geteuid() != 0 and sys.stdin.isatty():
+            self.skipTest("a command that may prompt for a password has no process group of its own")
+        with tempfile.TemporaryDirectory() as directory:
+            fifo = f"{directory}/fifo"
+            os.mkfifo(fifo)
+            tests, _ = assign(f"ci s - - $ exec >{fifo}; trap '' TERM; sleep 60 & trap - TERM; echo started; wait")
+            [job] = group_into_jobs(tests)
+            with open(os.open(fifo, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as job_output:
+                with redirect_stdout(io.StringIO()):
+                    Executor(0, Path(directory), False, False, limit_seconds=3).run(job)
+                job_output.read()
+                closed, _, _ = select.select([job_output], [], [], 20)
+                self.assertTrue(closed, "a child of the job is still running")
+            self.assertEqual(job.result, "FAILED")
+            self.assertIn("time limit", job.obstacle)
 
     def test_only_reported_tests_pass(self) -> None:
         self.assertEqual(passed_tests(["a", "b"], "test result: ok. 2 passed;", 0), {"a", "b"})
