@@ -36,9 +36,14 @@
 #define LAST_ACK_SEQUENCE 3
 // Number of segments that can wait for the other CPU. It is a power of two.
 #define HANDOVER_SLOTS 2048
-// Handshake times are counted in steps of 100 ns. The last step also takes all longer times.
-#define HANDSHAKE_TIME_STEP_NS 100
-#define HANDSHAKE_TIME_STEPS 20000
+// Handshake times are counted in ticks of 64 ns. Each power of two has 32 steps in the histogram.
+#define TICK_NS 64
+#define STEPS_PER_DOUBLING 32
+#define MAX_DOUBLINGS 26
+#define HANDSHAKE_TIME_STEPS ((MAX_DOUBLINGS + 2) * STEPS_PER_DOUBLING)
+// A timed SYN carries its time in two unused words: the urgent pointer and the end of the payload.
+#define TIME_HIGH URGENT
+#define TIME_LOW (HEADERS + 4)
 
 // A template of the 54 bytes of Ethernet, IPv4 and TCP headers of an ACK, without the fields that
 // identify the flow. It is set before the program is loaded. It is copied in whole words for speed,
@@ -116,6 +121,8 @@ enum counter {
     CLOSED,
     // Replies that were passed to the other CPU.
     CROSSED_REPLIES,
+    // The clients' FINs of paced connections.
+    CLOSING,
     COUNTERS,
 };
 
@@ -156,20 +163,12 @@ struct {
 u64 begun, passed_on;
 // The total numbers of paced connections that have been established and that have begun to close.
 u64 established, closing;
-// The time of each client's latest SYN.
-u64 syn_times[CLIENTS];
 
 INLINE u32 setting(u32 which)
 {
     u32 *value = map_lookup(&order, &which);
 
     return value ? *value : 0;
-}
-
-INLINE u64 *syn_time_of(u32 client)
-{
-    OPAQUE(client);
-    return &syn_times[client & (CLIENTS - 1)];
 }
 
 // Returns the index of this CPU's state, which is also the lowest bit of its flow numbers.
@@ -211,6 +210,15 @@ INLINE void set_tcp_byte(unsigned char *data, u32 at, unsigned char to)
     data[CHECKSUM] = ~sum >> 8;
     data[CHECKSUM + 1] = ~sum;
     data[at] = to;
+}
+
+// Sets a 16-bit word of the segment that was zero, and updates the TCP checksum.
+INLINE void fill_tcp_word(unsigned char *data, u32 at, u16 to)
+{
+    u32 sum = (u32)(0xffff & ~*(u16 *)(data + CHECKSUM)) + to;
+
+    *(u16 *)(data + CHECKSUM) = ~((sum & 0xffff) + (sum >> 16));
+    *(u16 *)(data + at) = to;
 }
 
 // Writes the headers of a client segment into a frame of at least HEADERS bytes. Flows differ in
@@ -385,12 +393,23 @@ static __attribute__((noinline)) int advance_handshake(struct xdp_md *ctx, u32 r
     return send_next_syn(data, resets);
 }
 
-INLINE void count_handshake_time(u32 client)
+INLINE void stamp_syn(unsigned char *data)
 {
-    u64 steps = (boot_ns() - *syn_time_of(client)) / HANDSHAKE_TIME_STEP_NS;
-    u32 key = steps < HANDSHAKE_TIME_STEPS ? steps : HANDSHAKE_TIME_STEPS - 1;
-    u32 *n = map_lookup(&handshake_times, &key);
+    u32 now = boot_ns() / TICK_NS;
 
+    fill_tcp_word(data, TIME_HIGH, now >> 16);
+    fill_tcp_word(data, TIME_LOW, now);
+}
+
+INLINE void count_handshake_time(const unsigned char *data)
+{
+    u32 sent = (u32)(*(u16 *)(data + TIME_HIGH)) << 16 | *(u16 *)(data + TIME_LOW);
+    u32 ticks = (u32)(boot_ns() / TICK_NS) - sent, doublings, key, *n;
+
+    for (doublings = 0; doublings < MAX_DOUBLINGS && ticks >= 2 * STEPS_PER_DOUBLING; doublings++)
+        ticks >>= 1;
+    key = doublings * STEPS_PER_DOUBLING + ticks;
+    n = map_lookup(&handshake_times, &key);
     if (n)
         *n += 1;
 }
@@ -409,22 +428,29 @@ static __attribute__((noinline)) int advance_paced_connection(struct xdp_md *ctx
     address = ~*(u16 *)(data + HEADERS + 2);
     switch (data[PROTOCOL] == 6 ? data[FLAGS] : 0) {
     case SYN:
-        set_tcp_byte(data, FLAGS, SYN | ACK);
-        return reply(data);
+        if (answered) {
+            set_tcp_byte(data, FLAGS, SYN | ACK);
+            return reply(data);
+        }
+        __attribute__((fallthrough));
     case SYN | ACK:
         if (setting(TIMES_HANDSHAKES))
-            count_handshake_time(swap16(address) - 1);
+            count_handshake_time(data);
         return send(data, port, address, ACK);
     case FIN | ACK:
-        if (*(u16 *)(data + PORTS + 2) == swap16(service))
+        if (answered && *(u16 *)(data + PORTS + 2) == swap16(service))
             return reply(data);
         send(data, port, address, ACK);
         set_tcp_byte(data, SEQUENCE + 3, LAST_ACK_SEQUENCE);
         return XDP_TX;
     case ACK:
         if (data[SEQUENCE + 3] != LAST_ACK_SEQUENCE) {
-            if (++established > closing + setting(OPEN_CONNECTIONS))
+            if (is_forwarded_ack(data))
+                count(ESTABLISHED);
+            if (++established > closing + setting(OPEN_CONNECTIONS)) {
+                count(CLOSING);
                 return send_on_short_connection(data, closing++, FIN | ACK);
+            }
         } else if (is_forwarded_ack(data)) {
             count(CLOSED);
         }
@@ -433,9 +459,10 @@ static __attribute__((noinline)) int advance_paced_connection(struct xdp_md *ctx
     if (states[0].begun >= setting(CONNECTION_LIMIT))
         return XDP_DROP;
     count(STARTED);
+    send_on_short_connection(data, states[0].begun++, SYN);
     if (setting(TIMES_HANDSHAKES))
-        *syn_time_of(states[0].begun) = boot_ns();
-    return send_on_short_connection(data, states[0].begun++, SYN);
+        stamp_syn(data);
+    return XDP_TX;
 }
 
 // Turns a request into its reply. Any other frame starts a new UDP flow.

@@ -7,16 +7,17 @@
 //! processes all frames on the CPU that sent the initial ones.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
-use aya::maps::{Array, PerCpuArray};
+use aya::maps::{Array, Map, PerCpuArray};
 use aya::programs::{SchedClassifier, TcAttachType, Xdp, XdpMode, tc};
 use aya::{Ebpf, EbpfLoader};
 use komainu_lab::topology::{HostSpec, LinkSpec, RouteSpec};
 use komainu_lab::{Host, Topology};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::UdpGsoSegment;
+
+use super::handshake_times::HandshakeTimes;
 
 pub(super) const NETWORK_SEGMENT_NAME: &str = "wire";
 pub(super) const GENERATOR_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
@@ -47,8 +48,6 @@ const TCP_PAYLOAD_LEN: usize = 6;
 const UDP_PAYLOAD_LEN: usize = FRAME_LEN - 42;
 /// Number of datagrams per send call. It must be below `UDP_MAX_SEGMENTS`.
 pub(super) const DATAGRAMS_PER_SEND: u32 = 60;
-/// The resolution of the handshake times. It mirrors `HANDSHAKE_TIME_STEP_NS` in `wire.c`.
-const HANDSHAKE_TIME_STEP: Duration = Duration::from_nanos(100);
 
 /// The traffic that the XDP program generates. It mirrors `enum order` in `wire.c`.
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +68,7 @@ pub(super) enum GeneratorCounter {
     Started = 2,
     Closed = 3,
     CrossedReplies = 4,
+    Closing = 5,
 }
 
 /// The load-time settings of the XDP program.
@@ -139,16 +139,16 @@ impl TrafficGenerator {
         self.write_order(3, 1)
     }
 
-    /// Returns the times from the SYNs to the SYN-ACKs of paced connections, in ascending order. Times
-    /// above 2 ms are reported as 2 ms.
-    pub(super) fn handshake_times(&self) -> Result<Vec<Duration>> {
-        let map =
-            self.0.map("handshake_times").context("the eBPF object has no map called handshake_times")?;
-        let mut times = Vec::new();
-        for (steps, count) in (1..).zip(Array::<_, u32>::try_from(map)?.iter()) {
-            times.extend(std::iter::repeat_n(HANDSHAKE_TIME_STEP * steps, count? as usize));
+    /// Returns the handshake times of the paced connections since the previous call.
+    pub(super) fn take_handshake_times(&mut self) -> Result<HandshakeTimes> {
+        let map: &mut Map =
+            self.0.map_mut("handshake_times").context("the eBPF object has no map called handshake_times")?;
+        let mut histogram: Array<_, u32> = Array::try_from(map)?;
+        let counts: Vec<u32> = histogram.iter().collect::<Result<_, _>>()?;
+        for step in 0..histogram.len() {
+            histogram.set(step, 0, 0)?;
         }
-        Ok(times)
+        Ok(HandshakeTimes::new(counts))
     }
 
     fn write_order(&mut self, index: u32, value: u32) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Traffic senders and receivers for the end-to-end benchmarks. Every rate is measured at the
 //! receiver.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Range;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use komainu_lab::Lab;
-use nix::sched::{CpuSet, sched_setaffinity};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::sendfile::sendfile64;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -121,6 +121,22 @@ pub(super) fn pin_to_cpus(cpus: Range<usize>) -> Result<()> {
         set.set(cpu)?;
     }
     Ok(sched_setaffinity(Pid::from_raw(0), &set)?)
+}
+
+/// Keeps the threads of a process away from the CPU that forwards. The kernel would otherwise continue
+/// forwarding on whichever thread runs there, and count that time as the thread's own.
+pub(super) fn keep_off_first_cpu(pid: i32) -> Result<()> {
+    let mut cpus = sched_getaffinity(Pid::from_raw(pid))?;
+    cpus.unset(0)?;
+    for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let thread = Pid::from_raw(task?.file_name().to_string_lossy().parse()?);
+        match sched_setaffinity(thread, &cpus) {
+            // The thread has ended.
+            Ok(()) | Err(nix::Error::ESRCH) => {}
+            Err(error) => return Err(error).context("failed to move a daemon: the benchmark needs two CPUs"),
+        }
+    }
+    Ok(())
 }
 
 /// The direction of a bulk transfer, and whether both ends share one CPU.

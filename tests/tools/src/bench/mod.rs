@@ -14,6 +14,10 @@
 //! | [`paths`] | the test network and the paths through it |
 //! | [`flood`] | the effect of a SYN flood on established connections |
 //! | `generator` | the in-kernel traffic generator |
+//! | `handshake_times` | the generator's histogram of waits |
+//! | [`pair`] | real daemons behind the generator |
+//! | [`rate_sweep`] | what a pair's clients get at each rate of new connections |
+//! | [`saturation`] | the highest rates of a pair |
 //! | [`measure`] | traffic senders and receivers |
 //! | [`program`] | per-packet cost of the eBPF program, without a network |
 //! | [`report`] | results as JSON and Markdown |
@@ -26,11 +30,15 @@ pub mod conntrack;
 pub mod engine_thread;
 pub mod flood;
 mod generator;
+mod handshake_times;
 pub mod idle;
 pub mod measure;
 pub mod memory;
+pub mod pair;
 pub mod paths;
 pub mod program;
+pub mod rate_sweep;
 pub mod report;
 pub mod return_path;
+pub mod saturation;
 pub mod wire;

@@ -162,8 +162,15 @@ Benchmarks:
   thread that receives flow events runs on the other CPU. `haproxy_tcp` uses both CPUs.
   1024 clients take turns. `…_nat_persistent` adds source IP persistence, and `…_nat_allow` adds an
   `allow` list of 100 networks. `…_nat_list` allows an address list of 50,000 networks.
+  `…_dsr_list` does the same in `dsr`, where a list implies the tracking of `…_dsr_tracked`.
   `…_round_robin` and `…_least_conn` replace Maglev, also in IPVS.
   `…_website_after_switchover` has the tables of a website that has moved, with the generator as its proxy.
+- `pair_packets`, `pair_connections`: `wire_packets` and `wire_connections` through the daemons of two
+  balancers and a witness, which may use both CPUs. The other `wire_*` results have no daemon and no standby.
+- `rate_sweep`: a pair gets a fixed number of new connections a second, which close with FINs after at least
+  0.2 s. `crossing` alternates between 5 000 and 20 000. In `…_cpu_limited`, the owner's daemon gets a fifth
+  of a CPU. A wait is the time from a SYN to its SYN-ACK. Below saturation, a lost segment or a wait of more
+  than 0.2 s fails the benchmark.
 - `wire_udp_flows`: the same with tracked UDP flows of one request and one reply, which expire after 1 s.
 - `connection_cost`: CPU time per `nat` connection that closes with two FINs, in a steady state in
   which connections expire as fast as they are opened. `kernel` includes the generator and all kernel

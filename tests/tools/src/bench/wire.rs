@@ -6,6 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU8;
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,14 +28,17 @@ use super::generator::{
     topology,
 };
 use super::measure::pin_to_cpus;
+use super::pair::{Pair, PairService};
 
 /// A benchmark uses a single backend if it has at most this many established connections.
 const MAX_FLOWS_WITH_SINGLE_BACKEND: u32 = 10_000;
-/// How long a client keeps its backend with [`NatFeature::Persistence`].
+/// How long a client keeps its backend with [`ServiceFeature::Persistence`].
 pub(super) const PERSISTENCE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The idle timeout of UDP flows on all balancers. It keeps their tables from filling up.
 const UDP_TIMEOUT: Duration = Duration::from_secs(1);
-const MODES: [Mode; 3] = [Mode::Dsr, Mode::Nat, Mode::NatTransparent];
+pub(super) const MODES: [Mode; 3] = [Mode::Dsr, Mode::Nat, Mode::NatTransparent];
+/// The schedulers whose choice a standby cannot derive.
+pub(super) const STATEFUL_SCHEDULERS: [Scheduler; 2] = [Scheduler::RoundRobin, Scheduler::LeastConn];
 /// Number of frames in flight. It is below the veth ring size (`VETH_RING_SIZE`), so the ring drops
 /// none.
 const FRAMES_IN_FLIGHT: u32 = 240;
@@ -89,6 +93,13 @@ pub enum TrafficLoad {
 }
 
 impl TrafficLoad {
+    fn backends(self) -> Vec<IpAddr> {
+        match self {
+            TrafficLoad::EstablishedConnections(..=MAX_FLOWS_WITH_SINGLE_BACKEND) => vec![BACKEND_ADDRESS],
+            _ => all_backends(),
+        }
+    }
+
     fn flow_count(self, path: Forwarder) -> u32 {
         match self {
             TrafficLoad::EstablishedConnections(flows) => flows,
@@ -100,13 +111,15 @@ impl TrafficLoad {
 
 /// A setting of a service that adds work to each new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NatFeature {
+pub enum ServiceFeature {
     /// Source IP persistence.
     Persistence,
     /// An `allow` list that admits all clients.
     AllowList,
     /// An `allow` that names an address list of 50,000 networks.
     AddressList,
+    /// `track_connections`, which every list implies.
+    Tracking,
 }
 
 /// A forwarding implementation to measure.
@@ -129,8 +142,8 @@ pub enum Forwarder {
     Haproxy,
     /// A Komainu data path in the given forwarding mode.
     Komainu(DataPathKind, Mode),
-    /// A Komainu data path in mode `nat`, with one more setting.
-    NatWith(DataPathKind, NatFeature),
+    /// A Komainu data path with one more setting.
+    With(DataPathKind, Mode, ServiceFeature),
     /// A Komainu data path with another scheduler than Maglev.
     Scheduled(DataPathKind, Mode, Scheduler),
     /// A Komainu data path with the tables of a website whose new connections have moved to another proxy.
@@ -155,11 +168,14 @@ impl Forwarder {
             TrafficLoad::NewConnections => {
                 let mut paths = vec![Forwarder::Nftables, Forwarder::Haproxy];
                 for kind in [DataPathKind::Tc, DataPathKind::Xdp] {
-                    let features = [NatFeature::Persistence, NatFeature::AllowList, NatFeature::AddressList];
-                    paths.extend(features.map(|feature| Forwarder::NatWith(kind, feature)));
+                    let features =
+                        [ServiceFeature::Persistence, ServiceFeature::AllowList, ServiceFeature::AddressList];
+                    paths.extend(features.map(|feature| Forwarder::With(kind, Mode::Nat, feature)));
+                    let features = [ServiceFeature::Tracking, ServiceFeature::AddressList];
+                    paths.extend(features.map(|feature| Forwarder::With(kind, Mode::Dsr, feature)));
                     paths.push(Forwarder::MovedWebsite(kind));
                 }
-                for scheduler in [Scheduler::RoundRobin, Scheduler::LeastConn] {
+                for scheduler in STATEFUL_SCHEDULERS {
                     paths.extend([Forwarder::IpvsNat(scheduler), Forwarder::IpvsDirect(scheduler)]);
                     for kind in [DataPathKind::Tc, DataPathKind::Xdp] {
                         paths.extend(MODES.map(|mode| Forwarder::Scheduled(kind, mode, scheduler)));
@@ -218,17 +234,20 @@ impl Forwarder {
 
     /// Returns the baselines for this forwarder: usually nftables, HAProxy, and an eBPF reflector
     /// program at the same hook. Komainu is also compared with the nftables flowtable and the
-    /// corresponding IPVS mode and scheduler. A data path with a [`NatFeature`] is compared with the same data
+    /// corresponding IPVS mode and scheduler. A data path with a [`ServiceFeature`] is compared with the same data
     /// path without it.
     pub fn baseline_forwarders(self) -> Vec<Forwarder> {
         let floor = match self {
             Forwarder::Komainu(DataPathKind::Xdp, _) => Some(Forwarder::XdpReflector),
             Forwarder::Komainu(..) | Forwarder::Nftables => Some(Forwarder::TcReflector),
-            Forwarder::NatWith(kind, _) => Some(Forwarder::Komainu(kind, Mode::Nat)),
+            Forwarder::With(kind, mode, _) => Some(Forwarder::Komainu(kind, mode)),
             _ => None,
         };
         let others = [Forwarder::Nftables, Forwarder::Haproxy].into_iter().filter(|peer| *peer != self);
-        let in_kernel = match self {
+        let specific = match self {
+            Forwarder::With(kind, Mode::Dsr, ServiceFeature::AddressList) => {
+                vec![Forwarder::With(kind, Mode::Dsr, ServiceFeature::Tracking)]
+            }
             Forwarder::Komainu(_, Mode::Dsr) => {
                 vec![Forwarder::Flowtable, Forwarder::IpvsDirect(Scheduler::Maglev)]
             }
@@ -237,7 +256,23 @@ impl Forwarder {
             Forwarder::Scheduled(.., scheduler) => vec![Forwarder::IpvsNat(scheduler)],
             _ => Vec::new(),
         };
-        floor.into_iter().chain(others).chain(in_kernel).collect()
+        floor.into_iter().chain(others).chain(specific).collect()
+    }
+
+    pub(super) fn generator_settings(self, load: TrafficLoad, layout: CpuLayout) -> GeneratorSettings {
+        GeneratorSettings {
+            flow_count: load.flow_count(self),
+            is_proxy: self == Forwarder::Haproxy,
+            is_udp: load == TrafficLoad::NewUdpFlows,
+            replies_pass_balancer: !self.uses_direct_server_return(),
+            translates_destination: self.translates_destination(),
+            uses_two_cpus: layout.forwarding_cpu_count() == 2,
+            crosses_cpus: layout == CpuLayout::TwoCpusCrossed,
+        }
+    }
+
+    pub(super) fn has_address_list(self) -> bool {
+        matches!(self, Forwarder::With(.., ServiceFeature::AddressList))
     }
 
     fn is_kernel_balancer(self) -> bool {
@@ -258,6 +293,7 @@ impl Forwarder {
             self,
             Forwarder::Komainu(_, Mode::Dsr)
                 | Forwarder::Scheduled(_, Mode::Dsr, _)
+                | Forwarder::With(_, Mode::Dsr, _)
                 | Forwarder::IpvsDirect(_)
         )
     }
@@ -276,9 +312,15 @@ impl Forwarder {
             }
             Forwarder::MovedWebsite(kind) => format!("{}_website_after_switchover", kind.as_str()),
             Forwarder::Haproxy => super::paths::HAPROXY_TCP_PATH.to_owned(),
-            Forwarder::NatWith(kind, NatFeature::Persistence) => format!("{}_nat_persistent", kind.as_str()),
-            Forwarder::NatWith(kind, NatFeature::AllowList) => format!("{}_nat_allow", kind.as_str()),
-            Forwarder::NatWith(kind, NatFeature::AddressList) => format!("{}_nat_list", kind.as_str()),
+            Forwarder::With(kind, mode, feature) => {
+                let suffix: &str = match feature {
+                    ServiceFeature::Persistence => "_persistent",
+                    ServiceFeature::AllowList => "_allow",
+                    ServiceFeature::AddressList => "_list",
+                    ServiceFeature::Tracking => "_tracked",
+                };
+                Forwarder::Komainu(kind, mode).name() + suffix
+            }
             Forwarder::Komainu(kind, mode) => {
                 let mode = match mode {
                     Mode::Dsr => "dsr",
@@ -300,10 +342,17 @@ fn name_suffix(scheduler: Scheduler) -> &'static str {
     }
 }
 
+/// The namespaces of a benchmark.
+enum Network {
+    /// One balancer, which runs no daemon.
+    Single(Lab),
+    Pair(Box<Pair>),
+}
+
 /// A benchmark setup with one data path between the simulated clients and servers.
 pub struct XdpGeneratorBenchmark {
     _haproxy: Option<Process>,
-    lab: Lab,
+    network: Network,
     generator: TrafficGenerator,
     data_path: Option<SharedPacketDataPath>,
     _conntrack_limit: Option<RaisedConntrackLimit>,
@@ -326,19 +375,8 @@ impl XdpGeneratorBenchmark {
             add_queue_per_cpu(ends)?;
             add_queue_per_cpu(balancer)?;
         }
-        let backends = match load {
-            TrafficLoad::EstablishedConnections(..=MAX_FLOWS_WITH_SINGLE_BACKEND) => vec![BACKEND_ADDRESS],
-            _ => all_backends(),
-        };
-        let settings = GeneratorSettings {
-            flow_count: load.flow_count(path),
-            is_proxy: path == Forwarder::Haproxy,
-            is_udp: load == TrafficLoad::NewUdpFlows,
-            replies_pass_balancer: !path.uses_direct_server_return(),
-            translates_destination: path.translates_destination(),
-            uses_two_cpus: layout.forwarding_cpu_count() == 2,
-            crosses_cpus: layout == CpuLayout::TwoCpusCrossed,
-        };
+        let backends: Vec<IpAddr> = load.backends();
+        let settings: GeneratorSettings = path.generator_settings(load, layout);
         let mut generator = TrafficGenerator::attach(ends, balancer, &backends, settings)?;
         let start_komainu = |generator: &mut TrafficGenerator, kind: DataPathKind, plan: ForwardingPlan| {
             start_data_path(generator, balancer, kind, plan, |config| {
@@ -434,15 +472,13 @@ impl XdpGeneratorBenchmark {
                 plan.services[0].backends[1].previous_maglev_weight = 0;
                 Some(start_komainu(&mut generator, kind, plan)?)
             }
-            Forwarder::NatWith(kind, feature) => Some(start_komainu(
-                &mut generator,
-                kind,
-                forwarding_plan(Mode::Nat, Some(feature), &backends),
-            )?),
+            Forwarder::With(kind, mode, feature) => {
+                Some(start_komainu(&mut generator, kind, forwarding_plan(mode, Some(feature), &backends))?)
+            }
         };
         Ok(XdpGeneratorBenchmark {
             _haproxy: haproxy,
-            lab,
+            network: Network::Single(lab),
             generator,
             data_path: lane,
             _conntrack_limit: conntrack_limit,
@@ -451,6 +487,42 @@ impl XdpGeneratorBenchmark {
             cpu_layout: layout,
             connections_established: false,
         })
+    }
+
+    /// Builds a setup in which a pair runs `binary`. The daemons may use any CPU.
+    pub(super) fn build_pair(
+        forwarder: Forwarder,
+        load: TrafficLoad,
+        binary: &Path,
+    ) -> Result<XdpGeneratorBenchmark> {
+        let cpu_layout: CpuLayout = CpuLayout::ForwardOnCpuZero;
+        let service: PairService<'_> = PairService { forwarder, backends: &load.backends(), timeout: None };
+        let (pair, generator) = Pair::start(binary, service, forwarder.generator_settings(load, cpu_layout))?;
+        Ok(XdpGeneratorBenchmark {
+            _haproxy: None,
+            network: Network::Pair(Box::new(pair)),
+            generator,
+            data_path: None,
+            _conntrack_limit: None,
+            forwarder,
+            traffic_load: load,
+            cpu_layout,
+            connections_established: false,
+        })
+    }
+
+    pub(super) fn pair(&self) -> Option<&Pair> {
+        match &self.network {
+            Network::Single(_) => None,
+            Network::Pair(pair) => Some(pair),
+        }
+    }
+
+    fn balancer(&self) -> &Host {
+        match &self.network {
+            Network::Single(lab) => lab.host("lb"),
+            Network::Pair(pair) => pair.host(),
+        }
     }
 
     /// Sends traffic for `time` and returns the rate of forwarded packets or established
@@ -504,7 +576,7 @@ impl XdpGeneratorBenchmark {
     fn flowtable_misses(&self) -> Result<u64> {
         match (self.forwarder, self.traffic_load) {
             (Forwarder::Flowtable, TrafficLoad::EstablishedConnections(_)) => {
-                baselines::routed_packet_count(self.lab.host("lb"))
+                baselines::routed_packet_count(self.balancer())
             }
             _ => Ok(0),
         }
@@ -544,7 +616,8 @@ impl XdpGeneratorBenchmark {
             }
             last = counts;
         };
-        if self.traffic_load == TrafficLoad::NewConnections && self.data_path.is_some() {
+        let has_engine: bool = self.data_path.is_some() || self.pair().is_some();
+        if self.traffic_load == TrafficLoad::NewConnections && has_engine {
             // Complete the connections whose SYNs still wait for the engine, and start no others.
             // Half-open flows would add up over the rounds, until the data path sees a SYN flood.
             self.generator.set_mode(GeneratorMode::PacedConnections)?;
@@ -558,7 +631,7 @@ impl XdpGeneratorBenchmark {
 
     /// Injects frames to start the circulation on `cpu`. Their content does not matter.
     fn inject_initial_frames(&self, cpu: usize) -> Result<()> {
-        self.lab.host("lb").run_in_namespace(|| {
+        self.balancer().run_in_namespace(|| {
             pin_to_cpus(cpu..cpu + 1)?;
             let injector = FrameInjector::open()?;
             (0..FRAMES_IN_FLIGHT / DATAGRAMS_PER_SEND).try_for_each(|_| injector.inject())
@@ -576,6 +649,9 @@ impl XdpGeneratorBenchmark {
 
     /// Formats the data path's drop counters. The result is empty if nothing was dropped.
     pub fn format_drop_counters(&self) -> String {
+        if let Some(pair) = self.pair() {
+            return pair.format_drop_counters().unwrap_or_else(|error| format!(" unknown ({error:#})"));
+        }
         let Some(lane) = &self.data_path else { return String::new() };
         let drops = lane.counters().drops;
         drops.iter().filter(|(_, n)| *n > 0).map(|(reason, n)| format!(" {reason}: {n}")).collect()
@@ -605,40 +681,41 @@ fn add_queue_per_cpu(host: &Host) -> Result<()> {
 /// Returns a plan with one service on the generator's VIP.
 pub(super) fn forwarding_plan(
     mode: Mode,
-    feature: Option<NatFeature>,
+    feature: Option<ServiceFeature>,
     backends: &[IpAddr],
 ) -> ForwardingPlan {
     let mut plan = data_path::plan_without_services(1, &[VIP.into()], &[], &[SNAT_ADDRESS]);
     data_path::add_service(&mut plan, VIP.into(), SERVICE_PORT, Protocol::Tcp, mode, backends);
     match feature {
-        Some(NatFeature::Persistence) => {
+        Some(ServiceFeature::Persistence) => {
             plan.services[0].persistence = Some(Persistence {
                 timeout: PERSISTENCE_TIMEOUT,
                 prefix_len: NonZeroU8::new(32).expect("32 is not zero"),
                 peers: Default::default(),
             });
         }
-        Some(NatFeature::AllowList) => {
+        Some(ServiceFeature::AllowList) => {
             let rule = |(network, prefix_len)| ClientRule { network, prefix_len, allow: true };
             plan.services[0].client_rules = allowed_networks().map(rule).collect();
         }
-        Some(NatFeature::AddressList) => {
+        Some(ServiceFeature::AddressList) => {
             let networks = Arc::new(NetworkTree::new(listed_networks()));
             plan.services[0].client_lists = vec![ClientList { networks, allow: true }];
         }
+        Some(ServiceFeature::Tracking) => plan.services[0].track_tcp = true,
         None => {}
     }
     plan
 }
 
-/// Returns the networks of [`NatFeature::AddressList`]. Every other client has an entry of its own, so that
+/// Returns the networks of [`ServiceFeature::AddressList`]. Every other client has an entry of its own, so that
 /// the clients' lookups end in many different nodes.
-fn listed_networks() -> impl Iterator<Item = (IpAddr, u8)> {
+pub(super) fn listed_networks() -> impl Iterator<Item = (IpAddr, u8)> {
     let hosts = (0..49_999).map(|n| (Ipv4Addr::from_bits(CLIENT_NETWORK.to_bits() + 2 * n).into(), 32));
     hosts.chain([(CLIENT_NETWORK.into(), 16)])
 }
 
-/// Returns the 100 networks of [`NatFeature::AllowList`], of which one contains the clients.
+/// Returns the 100 networks of [`ServiceFeature::AllowList`], of which one contains the clients.
 pub(super) fn allowed_networks() -> impl Iterator<Item = (IpAddr, u8)> {
     let others = (1..100).map(|n| (IpAddr::from([10, n, 0, 0]), 24));
     others.chain([(CLIENT_NETWORK.into(), 16)])

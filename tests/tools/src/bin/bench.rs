@@ -8,38 +8,43 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use komainu_lab::cluster::find_binary_under_test;
 use komainu_lab::{Host, Lab, StandardTopology};
 use komainu_packet::lane::DataPathKind;
 use komainu_packet::lane::user_space::{AfPacketConfig, DEFAULT_RING_SLOTS};
 use komainu_tests::data_path::{self, LeaseRenewer};
 use komainu_tools::bench::measure::Metric;
+use komainu_tools::bench::pair::Binaries;
 use komainu_tools::bench::paths::{BenchNetwork, large_forwarding_plan};
+use komainu_tools::bench::rate_sweep::SweepReport;
 use komainu_tools::bench::report::{self, BenchResult};
 use komainu_tools::bench::wire::{CpuLayout, Forwarder, TrafficLoad, XdpGeneratorBenchmark};
 use komainu_tools::bench::{
-    baseline_program, connection_cost, engine_thread, flood, idle, memory, program, return_path,
+    baseline_program, connection_cost, engine_thread, flood, idle, memory, program, rate_sweep, return_path,
+    saturation,
 };
 
 const USAGE: &str = "usage: bench [--quick] [--docs] [--only METRIC[/PATH],…] [--runs N] [--ms N] [--slots N]
              [--rate N] [--baseline FILE] [--baseline-bench FILE]
-  --quick   take 5 minutes instead of 25: use 3 runs of 250 ms instead of 5 runs of 1 s, and skip
+  --quick   take about a quarter of the time: use 3 runs of 250 ms instead of 5 runs of 1 s, and skip
             the slowest benchmarks (flow_memory, tcp_bulk_back, wire_packets_200k, wire_packets_1m)
   --docs    also write target/bench/benchmarks.md, which explains each result
   --only    run only these metrics and write no files: program_ns, syn_flood_ns, flow_memory,
             cpu_at_rest, idle, engine_thread, tcp_bulk, tcp_bulk_one_processor, tcp_bulk_back,
             udp_packets, tcp_connections, wire_packets, wire_packets_200k, wire_packets_1m,
-            wire_connections, wire_udp_flows, scaling_packets, scaling_connections, connection_cost;
+            wire_connections, wire_udp_flows, scaling_packets, scaling_connections, connection_cost,
+            pair_packets, pair_connections, rate_sweep;
             for tcp_bulk and the metrics after it, METRIC/PATH selects a single result
-  --runs    number of rounds; noisy metrics get more: 2N+1 for tcp_bulk… and wire_connections,
-            4N+1 for syn_flood_ns, and 10N+1 shorter ones for wire_packets…;
+  --runs    number of rounds; noisy metrics get more: 2N+1 for tcp_bulk… and …_connections,
+            4N+1 for syn_flood_ns, and 10N+1 shorter ones for wire_packets… and pair_packets;
             connection_cost has N-2 rounds of a fixed length, and at least one
   --ms      duration of one run in milliseconds
   --slots   number of slots in each of the data path's receive rings
   --rate    highest number of short connections per second that connection_cost offers (default
             100000); it is lowered until every system can take it
-  --baseline        another release build of komainu, for comparison in idle and connection_cost
+  --baseline        another release build of komainu, for comparison in idle, connection_cost,
+                    pair_packets, pair_connections and rate_sweep
   --baseline-bench  another build of this program, which takes turns with it in program_ns";
 /// The slow benchmarks that `--quick` skips.
 const SLOW_METRICS: [&str; 5] = [
@@ -69,6 +74,11 @@ const XDP_GENERATOR_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 5] = [
 const CPU_SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
     ("scaling_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
     ("scaling_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
+];
+/// The benchmarks that run a pair of daemons. Each has the same fields as in [`XDP_GENERATOR_BENCHMARKS`].
+const PAIR_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
+    ("pair_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
+    ("pair_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
 ];
 /// Number of rounds per run for the `wire_packets` benchmarks. `--runs` sets the number of runs.
 const PACKET_ROUNDS_PER_RUN: usize = 10;
@@ -105,6 +115,16 @@ impl Options {
     fn is_path_selected(&self, metric: &str, path: &str) -> bool {
         let is_it = |only: &String| only == metric || *only == format!("{metric}/{path}");
         self.selected_benchmarks.is_empty() || self.selected_benchmarks.iter().any(is_it)
+    }
+
+    /// Returns the number of rounds for `load`, and the duration of each system's turn. Background load changes
+    /// within seconds, and many short rounds spread it evenly over all systems.
+    fn rounds(&self, load: TrafficLoad) -> (usize, Duration) {
+        let rounds_per_run: usize = match load {
+            TrafficLoad::EstablishedConnections(_) => PACKET_ROUNDS_PER_RUN,
+            TrafficLoad::NewConnections | TrafficLoad::NewUdpFlows => CONNECTION_ROUNDS_PER_RUN,
+        };
+        (rounds_per_run * self.run_count + 1, self.round_duration / rounds_per_run as u32)
     }
 }
 
@@ -218,6 +238,13 @@ fn run_selected_benchmarks(options: &Options) -> Result<()> {
         let is_selected = |path: &str| options.is_path_selected(connection_cost::METRIC_PREFIX, path);
         lines.extend(connection_cost::measure_connection_cost(settings, is_selected)?);
     }
+    for (metric, load, unit, one) in PAIR_BENCHMARKS {
+        if options.is_metric_selected(metric) {
+            lines.extend(measure_pairs(options, metric, load, (unit, one))?);
+        }
+    }
+    let sweep: SweepReport = sweep_rates(options)?;
+    lines.extend(sweep.results);
     print!("{}", report::markdown_table(&lines));
     if options.selected_benchmarks.is_empty() {
         report::write_json(&lines, Path::new("target/bench/results.json"))?;
@@ -228,10 +255,37 @@ fn run_selected_benchmarks(options: &Options) -> Result<()> {
             )?;
         }
     }
+    ensure!(sweep.faults.is_empty(), "clients were harmed below saturation:\n{}", sweep.faults.join("\n"));
     Ok(())
 }
 
-/// Prints progress to stderr, because a full run takes about 25 minutes.
+/// Measures the highest packet or connection rates of real daemons with a standby.
+fn measure_pairs(
+    options: &Options,
+    metric: &str,
+    load: TrafficLoad,
+    unit: (&'static str, f64),
+) -> Result<Vec<BenchResult>> {
+    let current: PathBuf = find_binary_under_test()?;
+    let binaries: Binaries<'_> = Binaries { current: &current, baseline: options.baseline_binary.as_deref() };
+    let (rounds, turn) = options.rounds(load);
+    let settings: saturation::Settings<'_> =
+        saturation::Settings { metric, load, unit, binaries, rounds, turn };
+    saturation::measure_pairs(settings, |path| options.is_path_selected(metric, path))
+}
+
+/// Runs the sweep of the connection rate, if it is selected.
+fn sweep_rates(options: &Options) -> Result<SweepReport> {
+    if !options.is_metric_selected(rate_sweep::METRIC_PREFIX) {
+        return Ok(SweepReport::default());
+    }
+    let current: PathBuf = find_binary_under_test()?;
+    let binaries: Binaries<'_> = Binaries { current: &current, baseline: options.baseline_binary.as_deref() };
+    let is_selected = |path: &str| options.is_path_selected(rate_sweep::METRIC_PREFIX, path);
+    rate_sweep::sweep_rates(binaries, options.round_duration, is_selected)
+}
+
+/// Prints progress to stderr, because a full run takes most of an hour.
 fn print_progress(what: &str) {
     eprintln!("bench: {what}");
 }
@@ -409,17 +463,10 @@ fn measure_forwarders_in_turn(
     one: f64,
     wires: &mut [(String, XdpGeneratorBenchmark)],
 ) -> Result<Vec<Vec<f64>>> {
-    // Use many short rounds. Background load changes within seconds, and short rounds spread it
-    // evenly over all paths.
-    let turns = if matches!(load, TrafficLoad::EstablishedConnections(_)) {
-        PACKET_ROUNDS_PER_RUN
-    } else {
-        CONNECTION_ROUNDS_PER_RUN
-    };
-    let (rounds, time) = (turns * options.run_count + 1, options.round_duration / turns as u32);
+    let (rounds, time) = options.rounds(load);
     let mut rates = vec![Vec::new(); wires.len()];
     for round in 1..=rounds {
-        if round % turns == 1 {
+        if (round - 1) % rounds.div_ceil(options.run_count.max(1)) == 0 {
             print_progress(&format!("{metric}, round {round} of {rounds}"));
         }
         for ((name, wire), values) in wires.iter_mut().zip(&mut rates) {

@@ -8,10 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use nix::sched::{sched_getaffinity, sched_setaffinity};
+use anyhow::{Result, ensure};
 use nix::time::ClockId;
-use nix::unistd::Pid;
 
 use crate::bench::idle::cpu_time;
 
@@ -51,22 +49,6 @@ impl CpuTimeSample {
         let own = self.other_own_threads.saturating_sub(before.other_own_threads);
         [kernel_threads + (self.pacing_thread - before.pacing_thread), owner + own, standby]
     }
-}
-
-/// Keeps the threads of a process away from the CPU that forwards. The kernel would otherwise continue
-/// forwarding on whichever thread runs there, and count that time as the thread's own.
-pub(super) fn keep_off_first_cpu(pid: i32) -> Result<()> {
-    let mut cpus = sched_getaffinity(Pid::from_raw(pid))?;
-    cpus.unset(0)?;
-    for task in fs::read_dir(format!("/proc/{pid}/task"))? {
-        let thread = Pid::from_raw(task?.file_name().to_string_lossy().parse()?);
-        match sched_setaffinity(thread, &cpus) {
-            // The thread has ended.
-            Ok(()) | Err(nix::Error::ESRCH) => {}
-            Err(error) => return Err(error).context("failed to move a daemon: the benchmark needs two CPUs"),
-        }
-    }
-    Ok(())
 }
 
 fn kernel_thread_times() -> Result<BTreeMap<i32, Duration>> {

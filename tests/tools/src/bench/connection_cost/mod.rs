@@ -28,12 +28,13 @@ use komainu_packet::lane::DataPathKind;
 use komainu_packet::plan::Mode;
 
 use self::balancer::{Balancer, Deployment};
-use self::cpu_time::{CpuTimeSample, keep_off_first_cpu};
+use self::cpu_time::CpuTimeSample;
 use self::pacer::{BURST_INTERVAL, Pacer};
 use super::conntrack::RaisedConntrackLimit;
 use super::generator::GeneratorCounter;
+use super::measure::keep_off_first_cpu;
 use super::report::BenchResult;
-use super::wire::{Forwarder, NatFeature};
+use super::wire::{Forwarder, STATEFUL_SCHEDULERS, ServiceFeature};
 
 /// Name of this benchmark, and prefix of its result names.
 pub const METRIC_PREFIX: &str = "connection_cost";
@@ -198,7 +199,7 @@ fn all_paths(settings: Settings<'_>, workload: Workload) -> Vec<MeasuredPath<'_>
         let mut peers = ["", "_conntrackd"].map(|suffix| full_name(Forwarder::Nftables, suffix)).to_vec();
         peers.truncate(peers.iter().position(|peer| *peer == name).unwrap_or(peers.len()));
         peers.push(format!("{name}_baseline"));
-        if let Forwarder::NatWith(kind, _) = forwarder {
+        if let Forwarder::With(kind, ..) = forwarder {
             peers.push(full_name(plain(kind), suffix));
         }
         paths.push(MeasuredPath { name, forwarder, deployment, workload, peers });
@@ -207,13 +208,20 @@ fn all_paths(settings: Settings<'_>, workload: Workload) -> Vec<MeasuredPath<'_>
         add(Forwarder::Nftables, Deployment::Kernel, "");
     }
     add(Forwarder::Nftables, Deployment::KernelWithStandby, "_conntrackd");
-    let forwarders = [
-        plain(DataPathKind::Tc),
-        plain(DataPathKind::Xdp),
-        Forwarder::NatWith(DataPathKind::Xdp, NatFeature::Persistence),
-        Forwarder::NatWith(DataPathKind::Xdp, NatFeature::AllowList),
-    ];
-    for forwarder in forwarders.into_iter().take(if workload.is_ordinary { 1 } else { usize::MAX }) {
+    let mut forwarders: Vec<Forwarder> = Vec::new();
+    for kind in [DataPathKind::Tc, DataPathKind::Xdp] {
+        forwarders.push(plain(kind));
+        forwarders
+            .extend(STATEFUL_SCHEDULERS.map(|scheduler| Forwarder::Scheduled(kind, Mode::Nat, scheduler)));
+        if workload.is_ordinary {
+            break;
+        }
+    }
+    if !workload.is_ordinary {
+        let features: [ServiceFeature; 2] = [ServiceFeature::Persistence, ServiceFeature::AllowList];
+        forwarders.extend(features.map(|feature| Forwarder::With(DataPathKind::Xdp, Mode::Nat, feature)));
+    }
+    for forwarder in forwarders {
         add(forwarder, Deployment::Cluster(settings.binary), "");
         if settings.baseline.is_some() {
             add(forwarder, Deployment::Cluster(settings.baseline), "_baseline");
@@ -252,10 +260,12 @@ fn measure_once(path: &MeasuredPath<'_>) -> Result<Round> {
     })?;
     let half_load = 1e6 / (cost.kernel + cost.owner) / 2.0;
     let times = balancer.host().run_in_namespace(|| pacer.measure_handshakes(half_load, LATENCY_DURATION))?;
-    ensure!(!times.is_empty(), "no handshake was completed at half load");
-    let percentile = |percent: usize| times[times.len() * percent / 100].as_secs_f64() * 1e6;
-    let connections_per_second = times.len() as f64 / LATENCY_DURATION.as_secs_f64();
-    Ok((cost, Latency { connections_per_second, median: percentile(50), p99: percentile(99) }))
+    let percentile = |percent: u64| -> Result<f64> {
+        let time: Duration = times.percentile(percent).context("no handshake was completed at half load")?;
+        Ok(time.as_secs_f64() * 1e6)
+    };
+    let connections_per_second = times.count() as f64 / LATENCY_DURATION.as_secs_f64();
+    Ok((cost, Latency { connections_per_second, median: percentile(50)?, p99: percentile(99)? }))
 }
 
 fn measure_steady_state(balancer: &Balancer, pacer: &Pacer, duration: Duration) -> Result<ConnectionCost> {

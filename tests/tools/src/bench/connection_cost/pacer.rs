@@ -11,6 +11,7 @@ use nix::time::ClockId;
 use crate::bench::generator::{
     DATAGRAMS_PER_SEND, FrameInjector, GeneratorCounter, GeneratorMode, TrafficGenerator,
 };
+use crate::bench::handshake_times::HandshakeTimes;
 use crate::bench::measure::pin_to_first_cpu;
 
 /// The interval between two bursts of connections. It is short enough that the engine thread keeps
@@ -63,8 +64,8 @@ impl Pacer {
     }
 
     /// Opens evenly spaced connections for `duration`, and returns the times from their SYNs to their
-    /// SYN-ACKs in ascending order. The thread waits busily, because a sleep would be longer than the gaps.
-    pub(super) fn measure_handshakes(&self, rate: f64, duration: Duration) -> Result<Vec<Duration>> {
+    /// SYN-ACKs. The thread waits busily, because a sleep would be longer than the gaps.
+    pub(super) fn measure_handshakes(&self, rate: f64, duration: Duration) -> Result<HandshakeTimes> {
         pin_to_first_cpu()?;
         let injector = FrameInjector::open()?;
         // Let the last burst finish.
@@ -82,6 +83,6 @@ impl Pacer {
             }
         }
         generator.set_mode(GeneratorMode::Idle)?;
-        generator.handshake_times()
+        generator.take_handshake_times()
     }
 }
