@@ -1,5 +1,6 @@
 //! Starts each compared system in its own lab.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
@@ -21,6 +22,8 @@ use crate::cpu::CpuMeter;
 const CERTIFICATE_FILE: &str = "0-full.pem";
 /// The size of a large country's address list.
 const LISTED_NETWORKS: u32 = 50_000;
+/// No row uses this port.
+const PLACEHOLDER_PORT: u16 = 8443;
 
 pub struct System {
     pub column: Column,
@@ -123,9 +126,8 @@ impl System {
             prepare(bed);
             backend = start_web_server(&bed.cluster.lab);
         };
-        let (mut bed, _) = http_service::start_cluster(&["*.example.com"], prepare, |lab| {
-            cluster_config(lab, site_count, has_retries)
-        });
+        let (mut bed, _) = http_service::start_cluster(&["*.example.com"], prepare, placeholder_config);
+        replace_placeholder(&bed, &cluster_config(&bed.cluster.lab, site_count, has_retries))?;
         // The monitor inspects every frame, and the labs of the peers have none.
         bed.stop_vip_monitor();
         let proxy_pids = http_service::proxy_pids(&bed, &bed.wait_for_owner());
@@ -138,6 +140,28 @@ impl System {
             network: Network::Cluster(Box::new(bed)),
         })
     }
+}
+
+/// Returns a site whose only purpose is to start both proxies. If the standby's proxy is the first to come up,
+/// the existing listeners stay in a weight transition for an hour, in which each new connection costs more.
+fn placeholder_config(lab: &Lab) -> ClusterConfigBuilder {
+    let site: Service = Service {
+        address: (vip(0), PLACEHOLDER_PORT).into(),
+        health_toml: "type = \"none\"".to_owned(),
+        ..http_service::https_service(lab, "placeholder", 0, &format!("hosts = [\"{}\"]", host_name(0)))
+    };
+    ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(site)
+}
+
+/// Applies `config`, and waits until the proxies serve it.
+fn replace_placeholder(bed: &TestBed, config: &ClusterConfigBuilder) -> Result<()> {
+    let before: BTreeSet<i32> = http_service::all_proxy_pids(bed);
+    bed.cluster.apply_config("lb1", config)?;
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    http_service::wait_until_proxies_are_replaced(bed, &before);
+    http_service::wait_for_enabled_backends(bed, config.services());
+    http_service::wait_until_owner_proxies_locally(bed, &config.services()[0].name, vip(0));
+    Ok(())
 }
 
 /// Returns each site with and without TLS, and services in the modes `tcp` and `nat`. Like the peers, they
