@@ -4,6 +4,9 @@
 //! aborts both, also on the backend. Without that option, HAProxy does not read an HTTP/1 connection while its request
 //! waits. The daemon therefore asks the kernel when each connection was closed, and writes these times into a stick
 //! table. The filter in `script.lua` drops a queued request if its connection was closed well after the request.
+//!
+//! If a request ends just after HAProxy has given it a free slot, that slot is offered to nobody else, and the queue
+//! stalls until another request completes. The filter avoids that moment, and the daemon restarts the queues regularly.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
@@ -16,6 +19,7 @@ use komainu_system::tcp_sockets::traffic::{self, SocketActivity};
 
 use super::model::{HaproxyConfigModel, Pool};
 use super::runtime_api;
+use super::servers::HaproxyServers;
 
 /// The table from a client's address and port to the lower 32 bits of the Unix time in ms at which it has closed.
 const TABLE: &str = "closed-connections";
@@ -37,6 +41,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(150);
 /// The pause after listing the connections is this factor longer than the work, but at most [`MAX_PAUSE`].
 const PAUSE_TO_WORK_RATIO: u32 = 5;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The interval at which free slots are offered to the queues again.
+const QUEUE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after the kernel has refused to list the connections.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(60);
 
@@ -76,6 +82,7 @@ pub(super) fn render_filter(out: &mut String, pool: &Pool) {
 #[derive(Debug, Default)]
 pub(super) struct ClosedConnections {
     next_check_at: Option<Instant>,
+    queues_restarted_at: Option<Instant>,
     /// The connections that have been reported, and that the proxy has not closed yet.
     reported: HashSet<SocketAddr>,
     /// The open connections that were waiting silently, each with whether the latest list lacked it.
@@ -84,7 +91,13 @@ pub(super) struct ClosedConnections {
 
 impl ClosedConnections {
     /// Updates the table of the process at `socket`, which listens on `listeners`, if that is due.
-    pub(super) fn report(&mut self, socket: &Path, listeners: &[SocketAddr]) {
+    pub(super) fn report(
+        &mut self,
+        socket: &Path,
+        listeners: &[SocketAddr],
+        model: &HaproxyConfigModel,
+        servers: &HaproxyServers,
+    ) {
         let started_at = Instant::now();
         if self.next_check_at.is_some_and(|at| started_at < at) {
             return;
@@ -109,7 +122,12 @@ impl ClosedConnections {
             let closed_ms = now_ms.saturating_sub(age.as_millis() as u64) as u32;
             format!("set table {TABLE} key {}:{} data.gpt0 {closed_ms}", peer.ip(), peer.port())
         };
-        let commands: Vec<String> = self.take_newly_closed(&connections).into_iter().map(command).collect();
+        let mut commands: Vec<String> =
+            self.take_newly_closed(&connections).into_iter().map(command).collect();
+        if self.queues_restarted_at.is_none_or(|at| at.elapsed() >= QUEUE_RESTART_INTERVAL) {
+            self.queues_restarted_at = Some(started_at);
+            commands.extend(queue_restart_commands(model, servers));
+        }
         // The ping deals with a process that stalls.
         let _ = runtime_api::execute_ignoring_rejections(socket, commands);
         self.next_check_at = Some(Instant::now() + MAX_PAUSE.min(started_at.elapsed() * PAUSE_TO_WORK_RATIO));
@@ -140,6 +158,19 @@ impl ClosedConnections {
         }
         newly_closed
     }
+}
+
+/// Returns commands that set each backend's limit to its current value, which makes HAProxy fill the free slots.
+fn queue_restart_commands(model: &HaproxyConfigModel, servers: &HaproxyServers) -> Vec<String> {
+    let dropping_pools = model.pools.iter().filter(|pool| pool.proxy_settings.drop_abandoned);
+    let limits: HashMap<&str, u32> = dropping_pools
+        .filter_map(|pool| Some((pool.name.as_str(), pool.proxy_settings.max_connections?)))
+        .collect();
+    let command = |(service, backend): &(String, String)| {
+        let limit: u32 = *limits.get(service.as_str())?;
+        Some(format!("set maxconn server service:{service}/{backend} {limit}"))
+    };
+    servers.keys().filter_map(command).collect()
 }
 
 fn has_queue(socket: &Path) -> bool {

@@ -214,7 +214,14 @@ function Queue:http_end(txn, message)
   -- A filter cannot cancel its timer, and HAProxy 3 loops on a timer that expires after the filter has finished.
   filter.wake_time(self.lifetime_ms)
   if txn.f:bc_dst() then return filter.CONTINUE end
-  self.completed = self.completed or now_ms()
+  local now = now_ms()
+  self.completed = self.completed or now
+  -- An early call may mean that the request has been given a backend's free slot. HAProxy would not pass that slot on
+  -- if the request ended before it has used it.
+  if self.next_check and now < self.next_check then
+    filter.wake_time(math.min(self.next_check - now, MAX_QUEUE_PAUSE))
+    return filter.WAIT
+  end
   local time = self:time_until_close(txn, message)
   if time and time < self.half_close_ms then return filter.CONTINUE end
   if time then
@@ -222,10 +229,11 @@ function Queue:http_end(txn, message)
     return filter.ERROR
   end
   local pause = NOTICEABLE_QUEUE_TIME
-  if now_ms() - self.completed >= NOTICEABLE_QUEUE_TIME then
+  if now - self.completed >= NOTICEABLE_QUEUE_TIME then
     txn:set_var(self.variable, os.time())
     pause = math.max(MIN_QUEUE_PAUSE, math.min(txn.f:queue(txn.f:be_name()) // 2, MAX_QUEUE_PAUSE))
   end
+  self.next_check = now + pause
   filter.wake_time(pause)
   return filter.WAIT
 end

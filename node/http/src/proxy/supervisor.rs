@@ -421,8 +421,16 @@ impl SupervisorThread {
         if let Some(running) = self.lifecycle.running().filter(|running| running.is_responsive()) {
             self.stick_tables.sync_with_process(&running.runtime_api_socket, running.servers.loaded());
             self.limit_windows.sync_with_process(&running.runtime_api_socket);
-            if running.config_model.as_deref().is_some_and(abandoned_requests::is_enabled) {
-                self.closed_connections.report(&running.runtime_api_socket, &running.bind_addresses);
+            if let Some(model) = running.config_model.as_deref()
+                && abandoned_requests::is_enabled(model)
+            {
+                let servers: &HaproxyServers = running.servers.loaded();
+                self.closed_connections.report(
+                    &running.runtime_api_socket,
+                    &running.bind_addresses,
+                    model,
+                    servers,
+                );
             }
         }
         self.report_proxy_status(state);

@@ -92,6 +92,25 @@ fn queue_drops_visitors_who_have_left_and_serves_clients_that_half_close() {
     .unwrap();
 }
 
+#[test]
+fn queue_continues_if_a_slot_becomes_free_while_its_visitors_leave() {
+    let sites = Sites::start(&[CROWDED]);
+    let open = |path: &str| sites.open(sites.address_of(CROWDED), VISITOR, &Request::get(path));
+    // A long queue is checked less often, so the proxy learns of the closed connections well before it drops them.
+    for (round, delay_ms) in [60, 100, 140].into_iter().enumerate() {
+        let mut first: Connection = open("/hold");
+        sites.wait_for_requests("/hold", round + 1);
+        let leaving: Vec<Connection> = (0..500).map(|_| open("/left")).collect();
+        let mut staying: Connection = open("/stays");
+        thread::sleep(PATIENCE);
+        drop(leaving);
+        thread::sleep(Duration::from_millis(delay_ms));
+        sites.release_held_requests();
+        assert!(is_served(&mut first));
+        assert!(is_served(&mut staying), "the queue has stalled after a release at {delay_ms} ms");
+    }
+}
+
 /// Twice the capacity arrives for 32 s, and each visitor waits for 1 to 9 s.
 fn serve_crowd(sites: &Sites, at: SocketAddr) -> usize {
     let visit = |number: u64| {
