@@ -37,6 +37,9 @@ const CANCELLED_LUA_ACTION: [&str; 2] = ["on expired timeout", "yield not allowe
 /// How much free memory glibc keeps at the end of a heap (mallopt(3)). The default is only four of HAProxy's
 /// buffers, so a busy proxy would return memory to the kernel and fault it in again for most requests.
 const KEPT_FREE_HEAP_BYTES: usize = 8 << 20;
+/// How many freed small objects of each size glibc keeps for a thread. Sixteen buffers fill HAProxy's own cache, so a
+/// busy proxy frees most of its small objects.
+const CACHED_OBJECTS_PER_SIZE: u32 = 256;
 /// Maximum number of alerts that are kept for each process.
 const MAX_KEPT_HAPROXY_ALERTS: usize = 20;
 /// Time limit for a configuration check, which loads every certificate. The limit is shorter than
@@ -293,6 +296,7 @@ fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: b
     // Clear the environment, because the daemon's variables may hold credentials for hooks.
     command.env_clear();
     command.env("MALLOC_TRIM_THRESHOLD_", KEPT_FREE_HEAP_BYTES.to_string());
+    command.env("GLIBC_TUNABLES", format!("glibc.malloc.tcache_count={CACHED_OBJECTS_PER_SIZE}"));
     command.args([if only_check { "-c" } else { "-db" }, "-f", &fd_path(config)]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     // HAProxy changes back to its initial directory while it reads the configuration, and its user
