@@ -42,15 +42,12 @@ const TIME_MASK: i64 = 0xffff_ffff;
 const CLIENT_HASH_MASK: i64 = i64::MAX - TIME_MASK;
 /// This number exceeds the index of every service.
 const SERVICE_INDEX_RANGE: u32 = 1 << 24;
-/// The highest request rate that the first request of a service can see. Each of HAProxy's threads may have
-/// counted one request by then.
-const MAX_RATE_AT_FIRST_REQUEST: u32 = 256;
 
 /// Writes the rules that find out whether a client with a server error is the only client of its service.
 /// `index` is the position of the service in the configuration.
 pub(super) fn render_only_client_rules(out: &mut String, index: usize, has_indirect_clients: bool) {
     // One variable has a hash of the latest client in its upper half, and the time at which the client changed in
-    // its lower half.
+    // its lower half. That time is 0 for the first client.
     let latest = format!("proc.client_{index}");
     let hash = format!("src,xxh64,and({CLIENT_HASH_MASK})");
     // HAProxy searches a list of all services' variables. A connection that has only one client therefore does that
@@ -62,8 +59,8 @@ pub(super) fn render_only_client_rules(out: &mut String, index: usize, has_indir
     };
     let _ = write!(
         out,
-        "  http-request set-var({latest},ifnotset) {hash} if {{ be_sess_rate le {MAX_RATE_AT_FIRST_REQUEST} }}\n  \
-         http-request set-var({latest}) {hash},or(txn.now) if {is_due}{{ {hash},xor({latest}) -m int gt {TIME_MASK} }} \
+        "  http-request set-var({latest}) var({latest},0),bool,mul(txn.now),or(txn.client_hash) \
+         if {is_due}!{{ {hash},set-var(txn.client_hash),xor({latest}) -m int le {TIME_MASK} }} \
          {{ date,set-var(txn.now) -m found }}\n  \
          http-after-response set-var(txn.is_only_client) bool(1) if {{ status ge 500 }} \
          !{{ date,sub({latest}),and({TIME_MASK}) -m int le {ONLY_CLIENT_SECONDS} }}\n"
