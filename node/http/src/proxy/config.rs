@@ -36,7 +36,7 @@ use super::routes::target_name;
 use super::servers::{self, BackendSectionFilePaths, HaproxyServers};
 use super::{
     abandoned_requests, blocked_clients, failure_log, limits, passthrough, persistence, response_times,
-    routes, stick_table,
+    routes, sample_rate, stick_table,
 };
 
 /// Maximum number of file descriptors of a HAProxy process. A connection takes two, and about 40
@@ -139,6 +139,7 @@ pub fn render(
         out += ".if version_atleast(3.2)\n  tune.lua.bool-sample-conversion normal\n.endif\n";
         let _ = writeln!(out, "  lua-load-per-thread {script}");
     }
+    sample_rate::render_variable(&mut out);
     address_lists::render_paths(&mut out, &locations.address_maps);
     headers::render_header_case_adjustments(&mut out, model);
     if let Some(control) = &locations.runtime_api_socket {
@@ -147,7 +148,7 @@ pub fn render(
     // A client has 10 s to send the request headers. The tunnel timeout applies to WebSockets. A
     // failed connection attempt is retried on another server. A request whose connection the server
     // closes without a response is retried only if its method is safe (RFC 9110 §9.2.1; see
-    // `render_backend`). `retry-on` must not include `response-timeout`: the server still works on
+    // `render_repetition_rules`). `retry-on` must not include `response-timeout`: the server still works on
     // such a request, and HAProxy would also send first requests over idle connections. Once a frontend
     // is closed, it answers one more request on an idle connection before closing it,
     // because not every client retries. HAProxy 3.3 turns on `abortonclose`, which fails clients that
@@ -364,6 +365,21 @@ fn ties_addresses_to_backends(pool: &Pool) -> bool {
         || matches!(pool.scheduler, Scheduler::Maglev | Scheduler::SourceIp | Scheduler::SourceIpShared)
 }
 
+/// Writes the lines that decide which requests are repeated if their backend closes the connection.
+fn render_repetition_rules(out: &mut String, pool: &Pool) {
+    // A repeated request can end on another backend, so the requests of sticky clients are not repeated. HAProxy
+    // would copy every request and response for a repetition, even with `retries 0`.
+    if ties_addresses_to_backends(pool) || pool.proxy_settings.retries == Some(0) {
+        *out += "  retry-on conn-failure\n";
+        return;
+    }
+    *out += "  http-request disable-l7-retry if !{ method GET HEAD OPTIONS }\n";
+    if let Some(cookie) = &pool.proxy_settings.cookie {
+        let sample: String = quote(&format!("req.cook({cookie})"));
+        let _ = writeln!(out, "  http-request disable-l7-retry if {{ {sample} -m found }}");
+    }
+}
+
 fn connect_timeout_ms(pool: &Pool) -> u32 {
     pool.proxy_settings.connect_ms.unwrap_or(CONNECT_TIMEOUT_MS)
 }
@@ -391,18 +407,8 @@ fn render_backend(
     }
     // HAProxy 3.1 renamed the option that tolerates invalid header names in responses.
     *out += ".if version_atleast(3.1)\n  option accept-unsafe-violations-in-http-response\n\
-             .else\n  option accept-invalid-http-response\n.endif\n  option http-no-delay\n  \
-             http-request disable-l7-retry if !{ method GET HEAD OPTIONS }\n";
-    // A repeated request can end on another backend, so the requests of sticky clients are not repeated.
-    if ties_addresses_to_backends(pool) {
-        *out += "  retry-on conn-failure\n";
-    } else if let Some(cookie) = &http.cookie {
-        let _ = writeln!(
-            out,
-            "  http-request disable-l7-retry if {{ {} -m found }}",
-            quote(&format!("req.cook({cookie})"))
-        );
-    }
+             .else\n  option accept-invalid-http-response\n.endif\n  option http-no-delay\n";
+    render_repetition_rules(out, pool);
     failure_log::render_only_client_rules(out, index, pool.has_indirect_clients);
     response_times::render_rules(out);
     if let Some(file) = &locations.sorry_page {
@@ -639,6 +645,17 @@ mod tests {
         model.pools[0].proxy_settings.haproxy = lines.map(str::to_owned).to_vec();
         let config = render(&model, &HaproxyConfigPaths::default(), &servers_with_injected_text("a"));
         assert!(config.contains("this service is invalid") && !config.contains("staff"), "{config}");
+    }
+
+    #[test]
+    fn service_without_retries_keeps_no_copy_of_its_requests() {
+        let mut model = model_with_injected_text("a");
+        for (retries, has_copy) in [(None, true), (Some(1), true), (Some(0), false)] {
+            model.pools[0].proxy_settings.retries = retries;
+            let config = render(&model, &HaproxyConfigPaths::default(), &servers_with_injected_text("a"));
+            let last_setting = config.lines().rfind(|line| line.starts_with("  retry-on")).unwrap();
+            assert_eq!(last_setting.contains("empty-response"), has_copy, "{retries:?}");
+        }
     }
 
     #[test]

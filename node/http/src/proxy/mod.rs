@@ -79,6 +79,7 @@ pub mod response_times;
 pub mod routes;
 pub mod runtime_api;
 pub mod runtime_certificates;
+mod sample_rate;
 pub mod servers;
 mod shared_hash;
 pub mod site_copy;

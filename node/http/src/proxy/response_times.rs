@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use komainu_diagnosis::traffic::response_times::ResponseTimeHistogram;
@@ -19,9 +20,8 @@ use komainu_system::lock;
 
 use super::limits::usage::UsageLog;
 use super::recent_requests::{RecentRequests, describe_target};
+use super::sample_rate::VARIABLE as SAMPLES_PER_SECOND;
 
-/// A service with more requests than this per second is sampled at about this rate.
-const SAMPLES_PER_SECOND: u32 = 50;
 const LINE_PREFIX: &str = "[debug] timing: type=str <";
 /// The fields for the list of requests. Only the last one has text from the client that may contain the separator.
 const REQUEST_FIELDS: &str = "%[status]|%[src]|%[capture.req.method,field(1,|),bytes(0,20)]|%[var(txn.host),field(1,|),bytes(0,100)]|%[capture.req.uri,field(1,?),bytes(0,400)]";
@@ -59,6 +59,7 @@ pub struct ResponseTimeTotals {
 pub struct ResponseTimeLog {
     unread: Mutex<ByBackend<ResponseTimeHistogram>>,
     totals: Mutex<ByBackend<ResponseTimeTotals>>,
+    sample_count: AtomicU64,
     /// The latest requests of the sample.
     pub recent_requests: RecentRequests,
     /// What the clients in the sample use, and who is being limited.
@@ -69,9 +70,15 @@ impl ResponseTimeLog {
     /// Records a line of HAProxy's output. Returns `false` if it is a line of another kind.
     pub(super) fn record(&self, line: &str) -> bool {
         let Some(sample) = line.strip_prefix(LINE_PREFIX) else { return false };
+        self.sample_count.fetch_add(1, Ordering::Relaxed);
         // A time is negative, and so invalid, if the clock was set back.
         self.record_sample(sample);
         true
+    }
+
+    /// Returns the number of samples since the daemon started.
+    pub(super) fn sample_count(&self) -> u64 {
+        self.sample_count.load(Ordering::Relaxed)
     }
 
     fn record_sample(&self, sample: &str) -> Option<()> {

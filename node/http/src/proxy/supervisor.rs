@@ -56,7 +56,9 @@ use super::passthrough::InterFrontendSocket;
 use super::process::HaproxyProcess;
 use super::removed_routes::RoutesLoadedInHaproxy;
 use super::renames::{self, Renames};
+use super::response_times::ResponseTimeLog;
 use super::runtime_certificates::{self, CertificatesLoadedInHaproxy};
+use super::sample_rate::SampleRate;
 use super::servers::{self, Admissions, HaproxyServers, ServersLoadedInHaproxy, ServiceAndBackendNameSet};
 use super::shared_hash::{self, MapsLoadedInHaproxy, SharedHashMaps};
 use super::statistics::ProxyStatistics;
@@ -161,6 +163,7 @@ struct SupervisorThread {
     stick_tables: StickTableSync,
     limit_windows: WindowSync,
     closed_connections: ClosedConnections,
+    sample_rate: SampleRate,
     client_blocks: ClientBlocks,
     node_drain: NodeDrain,
 }
@@ -247,6 +250,7 @@ impl ProxySupervisor {
             stick_tables: StickTableSync::new(counted.clone()),
             limit_windows: WindowSync::new(counted.limit_windows().clone()),
             closed_connections: ClosedConnections::default(),
+            sample_rate: SampleRate::new(),
             statistics: counted,
             configuration_warnings: unserved.clone(),
             rejected_certificates: RejectedCertificates::new(),
@@ -421,6 +425,8 @@ impl SupervisorThread {
         if let Some(running) = self.lifecycle.running().filter(|running| running.is_responsive()) {
             self.stick_tables.sync_with_process(&running.runtime_api_socket, running.servers.loaded());
             self.limit_windows.sync_with_process(&running.runtime_api_socket);
+            let response_times: &ResponseTimeLog = self.statistics.response_times();
+            self.sample_rate.adjust(&running.runtime_api_socket, response_times.sample_count());
             if let Some(model) = running.config_model.as_deref()
                 && abandoned_requests::is_enabled(model)
             {
