@@ -3,13 +3,10 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
 
 use komainu_lab::Lab;
-use komainu_lab::cluster::Cluster;
 use komainu_lab::process::Process;
 use komainu_lab::topology::SERVICE_SEGMENT;
-use nix::sys::signal::Signal;
 
 const BALANCER_CONFIG: &str = include_str!("../../deploy/examples/bird.conf");
 const ROUTER_CONFIG: &str = include_str!("../../deploy/examples/bird-router.conf");
@@ -68,20 +65,6 @@ pub fn start_bird_with_edited_config(lab: &Lab, host: &str, edit: impl FnOnce(St
         .arg("-P")
         .arg(dir.join("bird.pid"));
     lab.host(host).start_process("bird", command, &dir.join("bird.log")).unwrap()
-}
-
-/// Simulates a power failure of a balancer that runs BIRD. The balancer sends no further packets,
-/// and its cables stay unplugged.
-pub fn power_off(cluster: &mut Cluster, bird: Process, node: &str) -> Instant {
-    // Pause the daemon first, so that it cannot notice the lost links.
-    cluster.send_signal_to_node(node, Signal::SIGSTOP);
-    let at = Instant::now();
-    for interface in cluster.lab.host(node).interfaces() {
-        cluster.lab.unplug_cable(node, &interface.segment).unwrap();
-    }
-    bird.sigkill();
-    cluster.kill_daemon_and_monitor(node);
-    at
 }
 
 /// Returns the path of BIRD's control socket on `host`.

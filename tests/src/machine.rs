@@ -6,7 +6,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
-use komainu_lab::Host;
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
+use komainu_lab::process::process_exists;
+use komainu_lab::traffic::set_realtime_priority;
+use komainu_lab::{Host, Lab};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -50,6 +53,14 @@ impl Processes {
         self.signal(Signal::SIGSTOP);
         self.signal(Signal::SIGKILL);
     }
+
+    /// Waits until the killed processes have released their sockets and locks.
+    pub(crate) fn wait_until_gone(&self) -> Result<()> {
+        Ok(wait_for("the killed processes to exit", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let remaining: Option<&Pid> = self.pids.iter().find(|pid| process_exists(pid.as_raw()));
+            remaining.map_or(Ok(()), |pid| Err(format!("process {pid} exists")))
+        })?)
+    }
 }
 
 impl Drop for Processes {
@@ -58,6 +69,50 @@ impl Drop for Processes {
             let _ = input.write_all(b"\n");
         }
         let _ = self.watchdog.wait();
+    }
+}
+
+/// Kills all processes of a lab that ends. The children of its daemons would otherwise wait for their connections.
+pub fn kill_all_processes(lab: &Lab) {
+    let hosts: Vec<&Host> = lab.hosts().map(|(_, host)| host).collect();
+    if let Ok(processes) = Processes::find(&hosts) {
+        processes.kill();
+    }
+}
+
+/// Kills all processes of these hosts, and waits until they are gone.
+pub(crate) fn kill_and_wait(hosts: &[&Host]) -> Result<()> {
+    if find_pids(hosts)?.is_empty() {
+        return Ok(());
+    }
+    let processes: Processes = Processes::find(hosts)?;
+    processes.kill();
+    processes.wait_until_gone()
+}
+
+/// The calling thread has real-time priority until it drops this value, so that a busy machine does not delay it.
+pub(crate) struct RealtimePriority {
+    usual_policy: libc::c_int,
+    usual_parameters: libc::sched_param,
+}
+
+impl RealtimePriority {
+    pub(crate) fn raise() -> RealtimePriority {
+        let mut usual_parameters: libc::sched_param = libc::sched_param { sched_priority: 0 };
+        // SAFETY: both calls only query the calling thread, and the pointer is to a live local.
+        let usual_policy: libc::c_int = unsafe {
+            libc::sched_getparam(0, &raw mut usual_parameters);
+            libc::sched_getscheduler(0)
+        };
+        set_realtime_priority();
+        RealtimePriority { usual_policy, usual_parameters }
+    }
+}
+
+impl Drop for RealtimePriority {
+    fn drop(&mut self) {
+        // SAFETY: the call reads the struct, and changes only the scheduling of the calling thread.
+        unsafe { libc::sched_setscheduler(0, self.usual_policy, &raw const self.usual_parameters) };
     }
 }
 
@@ -73,5 +128,7 @@ fn find_pids(hosts: &[&Host]) -> Result<Vec<Pid>> {
             pids.push(Pid::from_raw(pid));
         }
     }
+    // The main thread of this program may have entered a host.
+    pids.retain(|pid| *pid != Pid::this());
     Ok(pids)
 }

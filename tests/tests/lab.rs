@@ -3,8 +3,9 @@
 // A failed setup step should fail the test, so helpers may call `unwrap`.
 #![allow(clippy::unwrap_used)]
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -18,6 +19,8 @@ use komainu_lab::traffic::set_realtime_priority;
 use komainu_lab::traffic::stream::{UdpStream, UdpStreamSettings};
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, StandardTopology, addr};
+use komainu_tests::faults::power;
+use komainu_tests::kit::Client;
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 
@@ -126,6 +129,27 @@ fn unplugged_host_is_unreachable_until_it_is_plugged_in() {
     lab.host("be1").set_link_up(SERVICE_SEGMENT, false).unwrap();
     lab.host("be1").set_link_up(SERVICE_SEGMENT, true).unwrap();
     assert!(eventually_reaches(&lab, "client", "be1", SERVICE_SEGMENT, host_ipv6));
+}
+
+#[test]
+fn host_that_loses_power_closes_no_connection_and_boots_without_them() {
+    let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
+    let address = SocketAddr::new(host_ipv4(&lab, "be1", SERVICE_SEGMENT), 9000);
+    let listener = lab.host("be1").run_in_namespace(|| TcpListener::bind(address)).unwrap();
+    let mut connection = Client::new(address).on(lab.host("client")).connect().unwrap();
+    // The command holds the only descriptor of the accepted connection.
+    let mut command = Command::new("sleep");
+    command.arg("60").stdin(OwnedFd::from(listener.accept().unwrap().0));
+    let mut server = lab.host("be1").run_in_namespace(move || command.spawn()).unwrap();
+
+    power::switch_off(&lab, &["be1"]).unwrap();
+    assert!(!server.wait().unwrap().success());
+    power::switch_on(&lab, "be1").unwrap();
+
+    // A socket that had survived would repeat its FIN in this time.
+    assert!(connection.receives_nothing_for(Duration::from_secs(2)));
+    connection.send("ping").unwrap();
+    assert_eq!(connection.next_line().unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]

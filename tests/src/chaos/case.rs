@@ -175,10 +175,7 @@ impl ChaosCase {
             ChaosCase::KillOwnerThenSuccessor => {
                 "the owner is killed and restarted, and then the node that took over is killed"
             }
-            ChaosCase::PowerOff => {
-                "the owner loses all links and its process at the same instant, and boots \
-                 after 0.6 s"
-            }
+            ChaosCase::PowerOff => "the owner loses power, and boots after 0.6 s",
             ChaosCase::Pause100Ms => "the owner's process is paused (SIGSTOP) for 0.1 s",
             ChaosCase::Pause1S => "the owner's process is paused (SIGSTOP) for 1 s",
             ChaosCase::Pause3S => "the owner's process is paused (SIGSTOP) for 3 s",

@@ -1,10 +1,8 @@
-//! Injects and repairs the fault of each chaos case.
+//! Plays each chaos case with the shared [faults](crate::faults).
 
 use std::fs;
-use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -16,10 +14,12 @@ use komainu_lab::vip_monitor::VipMonitor;
 use nix::sys::signal::Signal;
 
 use super::case::ChaosCase;
-use super::memory_pressure::MemoryCgroup;
-use super::preload::{FSYNC_DELAY_FILE, WallClockControl};
 use super::product::ProductUnderTest;
 use crate::GROUP_NAME;
+use crate::faults::memory_pressure::MemoryCgroup;
+use crate::faults::preload::WallClockControl;
+use crate::faults::store::corrupt_files;
+use crate::faults::{Fault, Link, Nodes, disk, hosts_on};
 
 /// After a fault, a single owner must serve clients again within this time. The same limit applies
 /// after the fault is repaired.
@@ -104,14 +104,18 @@ impl FaultInjectionRound<'_> {
                 self.injected_at = first;
                 Ok(())
             }
-            ChaosCase::PowerOff => self.power_off(&owner),
+            ChaosCase::PowerOff => self.take_down(&Fault::power_loss(&owner)),
             ChaosCase::Pause100Ms => self.pause_process(&owner, Duration::from_millis(100)),
             ChaosCase::Pause1S => self.pause_process(&owner, Duration::from_secs(1)),
             ChaosCase::Pause3S => self.pause_process(&owner, Duration::from_secs(3)),
             ChaosCase::Pause10S => self.pause_process(&owner, Duration::from_secs(10)),
             ChaosCase::ServiceLinkDown => self.unplug_cables(&owner, &[SERVICE_SEGMENT]),
             ChaosCase::ClusterLinkDown => self.unplug_cables(&owner, &[CLUSTER_SEGMENT]),
-            ChaosCase::DeadSwitchPort => self.block_switch_port(&owner),
+            ChaosCase::DeadSwitchPort => {
+                let fault: Fault =
+                    Fault::dead_switch_port(self.product_under_test.lab(), &owner, SERVICE_SEGMENT);
+                self.disturb_network(&fault, BLOCKED_PORT_DURATION)
+            }
             ChaosCase::AllLinksDown => {
                 self.unplug_cables(&owner, &[SERVICE_SEGMENT, INSIDE_SEGMENT, CLUSTER_SEGMENT])
             }
@@ -133,10 +137,14 @@ impl FaultInjectionRound<'_> {
         }
     }
 
+    fn nodes(&mut self) -> &mut dyn Nodes {
+        self.product_under_test.nodes()
+    }
+
     /// Returns the node to send CLI commands to: the witness if there is one, otherwise the
     /// balancer that was the standby before the fault.
-    fn node_for_cli_commands(&self) -> String {
-        let witness = self.product_under_test.nodes().into_iter().find(|n| n == "wit");
+    fn node_for_cli_commands(&mut self) -> String {
+        let witness = self.nodes().names().into_iter().find(|n| n == "wit");
         witness.unwrap_or_else(|| self.other_balancer.clone())
     }
 
@@ -164,9 +172,22 @@ impl FaultInjectionRound<'_> {
     }
 
     fn kill_and_restart(&mut self, node: &str) -> Result<()> {
-        self.injected_at = self.product_under_test.kill(node);
-        self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
-        self.product_under_test.start_node(node)
+        self.take_down(&Fault::Crash(node.to_owned()))
+    }
+
+    /// Injects a fault that ends a daemon, and repairs it when the clients are served again.
+    fn take_down(&mut self, fault: &Fault) -> Result<()> {
+        self.injected_at = fault.inject(self.nodes())?;
+        let result: Result<()> = self.wait_with_fault_active(KILLED_NODE_DOWNTIME);
+        fault.repair(self.nodes())?;
+        result
+    }
+
+    /// Kills a daemon, and starts it again at once.
+    fn restart_after_crash(&mut self, node: &str) -> Result<()> {
+        let crash: Fault = Fault::Crash(node.to_owned());
+        crash.inject(self.nodes())?;
+        crash.repair(self.nodes())
     }
 
     /// Drains one backend of each service, adds another, and then kills `node`. Half of the
@@ -218,126 +239,77 @@ impl FaultInjectionRound<'_> {
     }
 
     fn power_off_with_slow_disks(&mut self, node: &str) -> Result<()> {
-        let cluster = komainu_cluster(self.product_under_test)?;
-        let files: Vec<_> = cluster
-            .node_names()
-            .iter()
-            .map(|name| cluster.data_dir_path(name).join(FSYNC_DELAY_FILE))
-            .collect();
-        for file in &files {
-            fs::write(file, ALL_NODES_FSYNC_DELAY_MS.to_string())?;
-        }
-        let result = self.power_off(node);
-        for file in &files {
-            fs::remove_file(file)?;
-        }
+        let names: Vec<String> = self.nodes().names();
+        self.set_fsync_delay(&names, Some(ALL_NODES_FSYNC_DELAY_MS))?;
+        let result: Result<()> = self.take_down(&Fault::power_loss(node));
+        self.set_fsync_delay(&names, None)?;
         result
     }
 
-    fn power_off(&mut self, node: &str) -> Result<()> {
-        let segments = network_segments_of_node(self.product_under_test, node);
-        // Pause the process first, so that it cannot notice the lost links and step down cleanly.
-        self.injected_at = Instant::now();
-        self.product_under_test.pause(node);
-        for segment in &segments {
-            self.product_under_test.lab().unplug_cable(node, segment)?;
-        }
-        self.product_under_test.kill_without_notifying_peers(node);
-        self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
-        self.product_under_test.clear_kernel_state(node)?;
-        for segment in &segments {
-            self.product_under_test.lab().plug_cable(node, segment)?;
-        }
-        self.product_under_test.start_node(node)
+    fn set_fsync_delay(&mut self, nodes: &[String], delay_ms: Option<u32>) -> Result<()> {
+        disk::set_fsync_delay(komainu_cluster(self.product_under_test)?, nodes, delay_ms)
     }
 
     fn pause_process(&mut self, node: &str, time: Duration) -> Result<()> {
-        self.injected_at = Instant::now();
-        self.product_under_test.pause(node);
+        let freeze: Fault = Fault::Freeze(node.to_owned());
+        self.injected_at = freeze.inject(self.nodes())?;
         std::thread::sleep(time);
-        self.product_under_test.resume(node);
+        freeze.repair(self.nodes())?;
         self.wait_with_fault_active(time + Duration::from_millis(700))
     }
 
-    fn unplug_cables(&mut self, node: &str, segments: &[&str]) -> Result<()> {
-        let on = network_segments_of_node(self.product_under_test, node);
-        let segments: Vec<&str> = segments.iter().copied().filter(|s| on.iter().any(|o| o == s)).collect();
-        self.injected_at = Instant::now();
-        for segment in &segments {
-            self.product_under_test.lab().unplug_cable(node, segment)?;
-        }
-        let result = self.wait_with_fault_active(PARTITION_DURATION);
+    fn disturb_network(&mut self, fault: &Fault, duration: Duration) -> Result<()> {
+        self.injected_at = fault.inject(self.nodes())?;
+        let result: Result<()> = self.wait_with_fault_active(duration);
         self.repair_started_at = Some(Instant::now());
-        for segment in &segments {
-            self.product_under_test.lab().plug_cable(node, segment)?;
-        }
+        fault.repair(self.nodes())?;
         result
     }
 
-    fn block_switch_port(&mut self, node: &str) -> Result<()> {
-        self.injected_at = Instant::now();
-        self.product_under_test.lab().block_switch_port(node, SERVICE_SEGMENT)?;
-        let result = self.wait_with_fault_active(BLOCKED_PORT_DURATION);
-        self.repair_started_at = Some(Instant::now());
-        self.product_under_test.lab().unblock_switch_port(node, SERVICE_SEGMENT)?;
-        result
+    fn unplug_cables(&mut self, node: &str, segments: &[&str]) -> Result<()> {
+        let mut networks: Vec<String> = network_segments_of_node(self.product_under_test, node);
+        networks.retain(|network| segments.contains(&network.as_str()));
+        self.disturb_network(&Fault::Unplugged(node.to_owned(), networks), PARTITION_DURATION)
     }
 
     /// Drops frames between `node` and the other nodes: to it (`inbound`), from it (`outbound`), or
     /// both.
     fn partition_node(&mut self, node: &str, inbound: bool, outbound: bool) -> Result<()> {
-        let lab = self.product_under_test.lab();
-        let mut links = Vec::new();
-        for segment in network_segments_of_node(self.product_under_test, node) {
-            for other in self.product_under_test.nodes().iter().filter(|n| *n != node) {
-                if network_segments_of_node(self.product_under_test, other).contains(&segment) {
-                    links.push((other.clone(), segment.clone()));
-                }
+        let names: Vec<String> = self.nodes().names();
+        let is_peer = |host: &&str| *host != node && names.iter().any(|name| name == host);
+        let mut links: Vec<Link> = Vec::new();
+        for network in network_segments_of_node(self.product_under_test, node) {
+            for peer in hosts_on(self.product_under_test.lab(), &network).filter(is_peer) {
+                links.extend(inbound.then(|| Link::new(peer, node, &network)));
+                links.extend(outbound.then(|| Link::new(node, peer, &network)));
             }
         }
-        self.injected_at = Instant::now();
-        for (other, segment) in &links {
-            if inbound {
-                lab.partition_one_way(other, node, segment)?;
-            }
-            if outbound {
-                lab.partition_one_way(node, other, segment)?;
-            }
-        }
-        let result = self.wait_with_fault_active(PARTITION_DURATION);
-        self.repair_started_at = Some(Instant::now());
-        for (other, segment) in &links {
-            lab.heal_partition(node, other, segment)?;
-        }
-        result
+        self.disturb_network(&Fault::Partition(links), PARTITION_DURATION)
     }
 
     fn flap_link(&mut self, node: &str) -> Result<()> {
+        let unplugged: Fault = Fault::unplugged(node, SERVICE_SEGMENT);
         self.injected_at = Instant::now();
         for _ in 0..LINK_FLAP_COUNT {
-            self.product_under_test.lab().unplug_cable(node, SERVICE_SEGMENT)?;
+            unplugged.inject(self.nodes())?;
             std::thread::sleep(FLAP_DOWN_TIME);
-            self.product_under_test.lab().plug_cable(node, SERVICE_SEGMENT)?;
+            unplugged.repair(self.nodes())?;
             std::thread::sleep(FLAP_UP_TIME);
         }
         self.wait_with_fault_active((FLAP_DOWN_TIME + FLAP_UP_TIME) * LINK_FLAP_COUNT)
     }
 
     fn restart_all_at_once(&mut self) -> Result<()> {
-        let nodes = self.product_under_test.nodes();
+        let crashes: Vec<Fault> = self.nodes().names().into_iter().map(Fault::Crash).collect();
         self.injected_at = Instant::now();
-        for node in &nodes {
-            self.product_under_test.kill(node);
-        }
+        crashes.iter().try_for_each(|crash| crash.inject(self.nodes()).map(drop))?;
         std::thread::sleep(Duration::from_millis(500));
-        for node in &nodes {
-            self.product_under_test.start_node(node)?;
-        }
+        crashes.iter().try_for_each(|crash| crash.repair(self.nodes()))?;
         self.wait_until_served()
     }
 
     fn rolling_restart(&mut self) -> Result<()> {
-        let mut nodes = self.product_under_test.nodes();
+        let mut nodes = self.nodes().names();
         // Restart the standby first and the owner second, so that the VIP group moves to a node
         // that has already been restarted.
         nodes.retain(|n| *n != self.owner_before_fault && *n != self.other_balancer);
@@ -345,8 +317,8 @@ impl FaultInjectionRound<'_> {
         nodes.insert(0, self.other_balancer.clone());
         self.injected_at = Instant::now();
         for node in &nodes {
-            self.product_under_test.stop_node(node)?;
-            self.product_under_test.start_node(node)?;
+            self.nodes().stop_daemon(node)?;
+            self.nodes().start_daemon(node)?;
             self.product_under_test.wait_until_healthy()?;
         }
         self.wait_until_served()
@@ -406,8 +378,7 @@ impl FaultInjectionRound<'_> {
             None => Ok(()),
             Some(status) if status.signal() == Some(Signal::SIGKILL as i32) => {
                 self.non_fatal_observations.push(format!("the OOM killer killed {node}"));
-                self.product_under_test.kill(node);
-                self.product_under_test.start_node(node)
+                self.restart_after_crash(node)
             }
             Some(status) => bail!("{node} exited unexpectedly: {status}"),
         }
@@ -469,13 +440,13 @@ impl FaultInjectionRound<'_> {
             (at, applying.join())
         });
         self.injected_at = at;
-        self.product_under_test.kill(&leader);
+        self.nodes().wait_for_exit(&leader)?;
         let acknowledged = match answer {
             Ok(output) => output?.status.success(),
             Err(_) => bail!("the thread that ran apply panicked"),
         };
         self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
-        self.product_under_test.start_node(&leader)?;
+        self.nodes().start_daemon(&leader)?;
         self.product_under_test.wait_until_healthy()?;
         let cluster = komainu_cluster(self.product_under_test)?;
         let documents = wait_for_config_convergence(cluster)?;
@@ -493,30 +464,27 @@ impl FaultInjectionRound<'_> {
 
     fn inject_disk_full(&mut self, node: &str) -> Result<()> {
         let dir = komainu_cluster(self.product_under_test)?.data_dir_path(node).to_owned();
-        let filler = dir.join("filler");
         self.injected_at = Instant::now();
-        fill_file_system(&filler)?;
+        disk::fill(&dir)?;
         // `apply` may get no response if the node with the full disk is the leader.
         if let Err(e) = self.apply_config_change() {
             self.non_fatal_observations.push(format!("{e:#}"));
         }
         let result = self.wait_with_fault_active(DISK_FAULT_DURATION);
-        fs::remove_file(&filler).context("failed to free disk space")?;
+        disk::free(&dir)?;
         result?;
         // After a failed write, a node stops using its store until it is restarted.
-        self.product_under_test.kill(node);
-        self.product_under_test.start_node(node)?;
+        self.restart_after_crash(node)?;
         self.product_under_test.wait_until_healthy()?;
         wait_for_config_convergence(komainu_cluster(self.product_under_test)?).map(drop)
     }
 
     fn inject_slow_disk(&mut self, node: &str) -> Result<()> {
-        let file = komainu_cluster(self.product_under_test)?.data_dir_path(node).join(FSYNC_DELAY_FILE);
         self.injected_at = Instant::now();
-        fs::write(&file, FSYNC_DELAY_MS.to_string())?;
+        self.set_fsync_delay(&[node.to_owned()], Some(FSYNC_DELAY_MS))?;
         let changed = self.apply_config_change();
         let result = changed.and_then(|()| self.wait_with_fault_active(DISK_FAULT_DURATION));
-        fs::remove_file(&file)?;
+        self.set_fsync_delay(&[node.to_owned()], None)?;
         result
     }
 
@@ -548,14 +516,14 @@ impl FaultInjectionRound<'_> {
     }
 
     fn corrupt_store(&mut self, node: &str) -> Result<()> {
-        self.injected_at = self.product_under_test.kill(node);
+        self.injected_at = Fault::Crash(node.to_owned()).inject(self.nodes())?;
         self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
         let dir = komainu_cluster(self.product_under_test)?.data_dir_path(node).to_owned();
         let changed = corrupt_files(&dir, self.round_number as u64)?;
         if changed == 0 {
             bail!("found no data to corrupt in {}", dir.display());
         }
-        self.product_under_test.start_node(node)
+        self.nodes().start_daemon(node)
     }
 
     fn document(&self, port: Option<u16>) -> Result<ClusterConfigBuilder> {
@@ -596,50 +564,4 @@ fn wait_for_config_convergence(cluster: &Cluster) -> Result<String> {
         let first = all.first().cloned().unwrap_or_default();
         if all.iter().all(|d| *d == first) { Ok(first) } else { Err(all.join("\n----\n")) }
     })?)
-}
-
-/// Fills the file system by writing to `path`.
-fn fill_file_system(path: &Path) -> Result<()> {
-    let mut file = fs::File::create(path)?;
-    for size in [1 << 20, 4096, 1] {
-        let block = vec![0xaa; size];
-        loop {
-            match file.write_all(&block) {
-                Ok(()) => {}
-                Err(e) if e.kind() == std::io::ErrorKind::StorageFull => break,
-                Err(e) => return Err(e).context("failed to fill the disk"),
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Flips random bits in all files under `dir`, and returns the number of flips.
-pub(super) fn corrupt_files(dir: &Path, seed: u64) -> Result<u64> {
-    let mut changed = 0;
-    let mut x = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            changed += corrupt_files(&entry.path(), x)?;
-            continue;
-        }
-        let mut bytes = fs::read(entry.path())?;
-        // Corrupt only non-zero bytes, because most of a sparse database file is unused.
-        let used: Vec<usize> = (0..bytes.len()).filter(|&i| bytes[i] != 0).collect();
-        if used.is_empty() {
-            continue;
-        }
-        for _ in 0..(used.len() / 512 + 8) {
-            // xorshift64 (Marsaglia 2003).
-            x ^= x << 13;
-            x ^= x >> 7;
-            x ^= x << 17;
-            let at = used[x as usize % used.len()];
-            bytes[at] ^= 1 << (x >> 32 & 7);
-            changed += 1;
-        }
-        fs::write(entry.path(), bytes)?;
-    }
-    Ok(changed)
 }

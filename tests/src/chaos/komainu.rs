@@ -1,23 +1,23 @@
 //! Runs a cluster of the real Komainu binary for the chaos tests.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, Status};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::server::Server;
-use nix::mount::{MsFlags, mount};
-use nix::sys::signal::Signal;
 
 use super::cluster_type::ClusterType;
-use super::preload::{CLOCK_FILE_ENV_VAR, PreloadLibrary, WallClockControl};
 use super::product::{ProductUnderTest, ServiceModeAndAddress};
 use crate::GROUP_NAME;
+use crate::faults::Nodes;
+use crate::faults::disk::SmallDisk;
+use crate::faults::preload::{CLOCK_FILE_ENV_VAR, PreloadLibrary, WallClockControl};
 
 /// Port of the `nat` service. The `nat-transparent` service uses the next port.
 pub const NAT_PORT: u16 = 7007;
@@ -34,7 +34,7 @@ const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Number of backends per service. The lab has one more for cases that add a backend.
 const BACKENDS_PER_SERVICE: u8 = 3;
 /// The size of the tmpfs data directory for chaos cases that fill the disk.
-const SMALL_DISK_MOUNT_OPTION: &str = "size=48m";
+const SMALL_DISK_MEGABYTES: u32 = 48;
 /// Time within which the cluster reacts to a fault, with either timing profile.
 const FAULT_REACTION_TIME: Duration = Duration::from_millis(600);
 /// Time for a standby to receive the owner's flows.
@@ -66,6 +66,8 @@ pub struct TestClusterOptions {
 /// A running Komainu cluster with its backends.
 #[derive(Debug)]
 pub struct KomainuCluster {
+    /// The disks are unmounted before the lab removes its directory.
+    _disks: Vec<SmallDisk>,
     cluster: Cluster,
     cluster_type: ClusterType,
     forwarding_modes: Vec<String>,
@@ -106,6 +108,7 @@ impl KomainuCluster {
                 cluster.set_env(CLOCK_FILE_ENV_VAR, &file.display().to_string());
             }
         }
+        let mut disks: Vec<SmallDisk> = Vec::new();
         for name in cluster.node_names() {
             cluster.append_node_config(&name, &setup.extra_node_config)?;
             if let Some(policy) = setup.cluster_type.pair_policy() {
@@ -113,7 +116,7 @@ impl KomainuCluster {
                 cluster.append_to_config_table(&name, "service", &format!("gateway = \"{arbiter}\""))?;
             }
             if setup.small_disks {
-                mount_small_tmpfs(cluster.data_dir_path(&name))?;
+                disks.push(SmallDisk::mount_with_size(cluster.data_dir_path(&name), SMALL_DISK_MEGABYTES)?);
             }
         }
         cluster.start_all()?;
@@ -121,6 +124,7 @@ impl KomainuCluster {
         let (shape, modes, checks) =
             (setup.cluster_type, setup.forwarding_modes.clone(), setup.health_checks_enabled);
         let mut komainu = KomainuCluster {
+            _disks: disks,
             cluster,
             cluster_type: shape,
             forwarding_modes: modes,
@@ -211,18 +215,13 @@ pub fn cap_tcp_retransmission_timeout(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn mount_small_tmpfs(dir: &Path) -> Result<()> {
-    mount(Some("komainu-chaos"), dir, Some("tmpfs"), MsFlags::empty(), Some(SMALL_DISK_MOUNT_OPTION))
-        .with_context(|| format!("failed to mount a tmpfs at {}", dir.display()))
-}
-
 impl ProductUnderTest for KomainuCluster {
     fn lab(&self) -> &Lab {
         &self.cluster.lab
     }
 
-    fn nodes(&self) -> Vec<String> {
-        self.cluster.node_names()
+    fn nodes(&mut self) -> &mut dyn Nodes {
+        &mut self.cluster
     }
 
     fn exclusive_addresses(&self) -> Vec<IpAddr> {
@@ -264,39 +263,6 @@ impl ProductUnderTest for KomainuCluster {
             MAGLEV_TRANSITION_TIMEOUT,
             Status::all_weight_transitions_finished,
         );
-    }
-
-    fn kill(&mut self, node: &str) -> Instant {
-        self.cluster.sigkill(node)
-    }
-
-    fn kill_without_notifying_peers(&mut self, node: &str) -> Instant {
-        self.cluster.kill_daemon_and_monitor(node)
-    }
-
-    fn pause(&self, node: &str) {
-        self.cluster.send_signal_to_node(node, Signal::SIGSTOP);
-    }
-
-    fn resume(&self, node: &str) {
-        self.cluster.send_signal_to_node(node, Signal::SIGCONT);
-    }
-
-    fn stop_node(&mut self, node: &str) -> Result<()> {
-        let status = self.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT)?;
-        if !status.success() {
-            bail!("{node} exited with {status}");
-        }
-        Ok(())
-    }
-
-    fn start_node(&mut self, node: &str) -> Result<()> {
-        Ok(self.cluster.start(node)?)
-    }
-
-    fn clear_kernel_state(&mut self, _: &str) -> Result<()> {
-        // Komainu leaves no connection state in the kernel that needs removing.
-        Ok(())
     }
 
     fn fault_reaction_time(&self) -> Duration {

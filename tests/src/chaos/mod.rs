@@ -5,12 +5,10 @@
 //! - [`product`] is the interface to the product under test. [`komainu`] implements it for the
 //!   real binary, on any data path and cluster [`cluster_type`]. [`keepalived`] implements it for
 //!   comparison.
-//! - [`fault`] injects and repairs the faults. [`memory_pressure`] creates memory pressure, and [`preload`]
-//!   simulates slow disks and wrong clocks.
+//! - [`fault`] plays each case with the shared [faults](crate::faults).
 //! - [`round`] runs a case once and takes the measurements.
 //! - [`report`] writes `target/chaos/results.json`, and [`results_page`] writes `target/chaos/failover.md`.
-//! - [`administrator`] and [`store`] make changes and damage stores, for the tests that check that no
-//!   change is lost.
+//! - [`administrator`] makes changes, for the tests that check that no change is lost.
 
 pub mod administrator;
 pub mod case;
@@ -18,13 +16,10 @@ pub mod cluster_type;
 pub mod fault;
 pub mod keepalived;
 pub mod komainu;
-pub mod memory_pressure;
-pub mod preload;
 pub mod product;
 pub mod report;
 pub mod results_page;
 pub mod round;
-pub mod store;
 
 pub use case::ChaosCase;
 pub use cluster_type::ClusterType;

@@ -1,11 +1,13 @@
 //! The interface to a product under test, which keeps a VIP available with two balancers.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use komainu_lab::Lab;
 use komainu_lab::cluster::{Cluster, ClusterConfigBuilder};
+
+use crate::faults::Nodes;
 
 /// A forwarding mode and the address at which clients reach a service in that mode.
 #[derive(Clone, Debug)]
@@ -21,8 +23,8 @@ pub trait ProductUnderTest {
     /// Returns the lab.
     fn lab(&self) -> &Lab;
 
-    /// Returns the names of all nodes, balancers first.
-    fn nodes(&self) -> Vec<String>;
+    /// Returns the nodes, on which the faults act.
+    fn nodes(&mut self) -> &mut dyn Nodes;
 
     /// Returns the addresses for which only one node may answer at a time. The first is the VIP
     /// that clients use.
@@ -40,38 +42,6 @@ pub trait ProductUnderTest {
 
     /// Waits, with a timeout, until earlier backend changes and flow synchronisation have finished.
     fn wait_until_stable(&mut self, owner: &str);
-
-    /// Kills a node's process with SIGKILL. Returns the time just before the signal.
-    fn kill(&mut self, node: &str) -> Instant;
-
-    /// Like `kill`, but the peers receive no crash notification from the node.
-    fn kill_without_notifying_peers(&mut self, node: &str) -> Instant {
-        self.kill(node)
-    }
-
-    /// Pauses a node's process with SIGSTOP.
-    fn pause(&self, node: &str);
-
-    /// Resumes a paused node.
-    fn resume(&self, node: &str);
-
-    /// Shuts a node down cleanly and waits for it to exit.
-    ///
-    /// # Errors
-    /// Fails if the node does not exit cleanly in time.
-    fn stop_node(&mut self, node: &str) -> Result<()>;
-
-    /// Starts a node.
-    ///
-    /// # Errors
-    /// Fails if the node cannot be started.
-    fn start_node(&mut self, node: &str) -> Result<()>;
-
-    /// Removes a dead node's state from its host's kernel, as a power failure would.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be removed.
-    fn clear_kernel_state(&mut self, node: &str) -> Result<()>;
 
     /// Returns how long a fault must last before the load balancer under test reacts to it.
     fn fault_reaction_time(&self) -> Duration;

@@ -2,12 +2,14 @@
 
 use std::fmt;
 use std::io;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use komainu_lab::Host;
+use komainu_lab::traffic::set_realtime_priority;
 use rustls::{ServerConfig, ServerConnection};
 use socket2::{SockRef, Socket};
 
@@ -112,6 +114,23 @@ impl Backend {
         Ok(Backend { address, socket, shared, thread: Some(thread) })
     }
 
+    /// Listens on all IPv4 addresses of `host`. The threads have real-time priority, so that a busy machine does
+    /// not make a healthy server fail its checks.
+    pub fn start_with_priority(host: &Host, port: u16, behaviour: Behaviour) -> io::Result<Backend> {
+        host.run_in_namespace(|| {
+            set_realtime_priority();
+            Backend::start((Ipv4Addr::UNSPECIFIED, port).into(), behaviour)
+        })
+    }
+
+    /// Refuses new connections from now on, and keeps serving the open ones.
+    pub fn stop_listening(&mut self) {
+        self.shared.is_stopped.store(true, Ordering::SeqCst);
+        // The shutdown wakes the thread. On a UDP socket it does so although it reports an error.
+        let _ = self.socket.shutdown(Shutdown::Both);
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+
     /// Returns the address on which the backend listens.
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -136,10 +155,7 @@ impl Backend {
 
 impl Drop for Backend {
     fn drop(&mut self) {
-        self.shared.is_stopped.store(true, Ordering::SeqCst);
-        // The shutdown wakes the thread. On a UDP socket it does so although it reports an error.
-        let _ = self.socket.shutdown(Shutdown::Both);
-        let _ = self.thread.take().map(JoinHandle::join);
+        self.stop_listening();
         for stream in self.shared.connections.lock().unwrap().iter().filter_map(Weak::upgrade) {
             let _ = stream.shutdown(Shutdown::Both);
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_lab::Host;
+use nix::sys::socket::{setsockopt, sockopt};
 use rustls::ClientConfig;
 use socket2::{Domain, Socket, Type};
 
@@ -25,6 +26,7 @@ pub struct Client {
     connect_timeout: Duration,
     timeout: Duration,
     tls: Option<(Arc<ClientConfig>, String)>,
+    has_fast_open: bool,
 }
 
 impl Client {
@@ -39,6 +41,7 @@ impl Client {
             connect_timeout: RESPONSE_TIMEOUT,
             timeout: RESPONSE_TIMEOUT,
             tls: None,
+            has_fast_open: false,
         }
     }
 
@@ -67,6 +70,11 @@ impl Client {
     /// Sets the time limit for connecting alone.
     pub fn connect_timeout(self, connect_timeout: Duration) -> Client {
         Client { connect_timeout, ..self }
+    }
+
+    /// Sends the first data in the SYN, so that the handshake happens with the first write (TCP Fast Open).
+    pub fn fast_open(self, has_fast_open: bool) -> Client {
+        Client { has_fast_open, ..self }
     }
 
     /// Uses TLS, and expects a certificate for `name`.
@@ -136,6 +144,9 @@ impl Client {
             socket.set_reuse_address(has_port)?;
             socket.bind(&self.source.into())?;
         }
+        if self.has_fast_open && kind == Type::STREAM {
+            setsockopt(&socket, sockopt::TcpFastOpenConnect, &true)?;
+        }
         socket.connect_timeout(&self.target.into(), self.connect_timeout)?;
         socket.set_read_timeout(Some(self.timeout))?;
         socket.set_write_timeout(Some(self.timeout))?;
@@ -195,6 +206,12 @@ impl Request {
     pub fn header(mut self, line: &str) -> Request {
         self.headers.extend([line, "\r\n"]);
         self
+    }
+
+    /// Asks for a WebSocket, with the example key of RFC 6455, section 1.3.
+    pub fn websocket(self) -> Request {
+        let upgrade: Request = self.header("Connection: Upgrade").header("Upgrade: websocket");
+        upgrade.header("Sec-WebSocket-Version: 13").header("Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==")
     }
 
     /// Sets the body and its length.

@@ -38,6 +38,15 @@ impl Reply {
         Reply { body: bytes.to_vec(), ..Reply::default() }
     }
 
+    /// Accepts a [`Request::websocket`](super::Request::websocket). A proxy does not parse the data that follows,
+    /// so that data needs no framing.
+    pub fn websocket() -> Reply {
+        Reply::raw(
+            b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+              Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n",
+        )
+    }
+
     /// Closes the connection without a response.
     pub fn close() -> Reply {
         Reply::default()

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use komainu_lab::cluster::wait_for;
 use komainu_lab::process::Process;
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::faults::cut_power;
 use komainu_tests::kit::{Behaviour, Message, Reply};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
@@ -158,15 +159,8 @@ impl Site {
             let status = self.bed.cluster.status(&owner).map_err(|error| error.to_string())?;
             require_equal(status.group(GROUP_NAME).unwrap().standby_lag_flows, 0)
         });
-        self.cut_power(&owner);
+        cut_power(&mut self.bed.cluster, &owner).unwrap();
         self.bed.wait_for_owner_other_than(&owner);
-    }
-
-    pub(crate) fn cut_power(&mut self, balancer: &str) {
-        self.bed.cluster.kill_daemon_and_monitor(balancer);
-        for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-            self.bed.cluster.lab.unplug_cable(balancer, segment).unwrap();
-        }
     }
 }
 

@@ -4,8 +4,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use komainu_lab::topology::{CLUSTER_SEGMENT, REMOTE_SEGMENT, SERVICE_SEGMENT, addr};
+use komainu_lab::topology::{REMOTE_SEGMENT, SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::faults::{boot, cut_power};
 use komainu_tests::vip;
 
 use crate::fixture::{SITE_NAME, Site, recipe, require_equal, retry};
@@ -41,17 +42,14 @@ fn name_moves_to_the_second_site_only_while_the_first_site_is_down() {
 
     let second_owner = site.bed.wait_for_owner();
     let site_failed = Instant::now();
-    site.cut_power(&second_owner);
+    cut_power(&mut site.bed.cluster, &second_owner).unwrap();
     wait_for_address(&site, SECONDARY_VIP);
     let delay = site_failed.elapsed();
     println!("gdnsd changed its response {delay:.1?} after the site failed");
     assert!(delay < DETECTION_LIMIT);
 
     for balancer in [first_owner, second_owner] {
-        for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-            site.bed.cluster.lab.plug_cable(&balancer, segment).unwrap();
-        }
-        site.bed.cluster.start(&balancer).unwrap();
+        boot(&mut site.bed.cluster, &balancer).unwrap();
     }
     wait_for_address(&site, vip(0));
 

@@ -29,8 +29,6 @@ const WEBSOCKET_HEADERS: &str =
 #[derive(Default)]
 pub struct Application {
     pub banned_address: OnceLock<IpAddr>,
-    /// The backends that respond to every request and check with one status, by index.
-    pub fixed_statuses: Mutex<HashMap<usize, u16>>,
     /// How often each request has run.
     runs: Mutex<HashMap<usize, u32>>,
     /// The requests that have met a [`Quirk::OccasionalClose`].
@@ -128,10 +126,6 @@ impl Backend {
             let head = Head::read(&mut stream).await?;
             self.wait_while_paused().await;
             head.skip_body(&mut stream).await?;
-            if let Some(response) = self.fixed_response() {
-                stream.write_all(response.as_bytes()).await?;
-                continue;
-            }
             if head.is_health_check() {
                 return stream.write_all(self.respond_to_check().await.as_bytes()).await;
             }
@@ -154,11 +148,6 @@ impl Backend {
             }
         }
         Ok(())
-    }
-
-    fn fixed_response(&self) -> Option<String> {
-        let status = *self.application.fixed_statuses.lock().unwrap().get(&self.index)?;
-        Some(format!("HTTP/1.1 {status} Fixed\r\ncontent-length: 0\r\n\r\n"))
     }
 
     /// Returns the response, or `None` if the server closes the connection instead.

@@ -149,20 +149,15 @@ fn accept_response(response: Response, request: &Request, sender: &User, user: &
 
 /// Connects to the VIP. The calling thread must be in the clients' namespace.
 pub async fn connect(address: IpAddr, port: u16, has_greeting: bool) -> io::Result<Stream> {
-    let mut stream = connect_to(address, SocketAddr::new(VIP, port)).await?;
+    let socket = TcpSocket::new_v4()?;
+    socket.bind(SocketAddr::new(address, 0))?;
+    let stream = socket.connect(SocketAddr::new(VIP, port)).await?;
+    stream.set_nodelay(true)?;
+    let mut stream = BufReader::new(stream);
     if has_greeting {
         Head::read(&mut stream).await?;
     }
     Ok(stream)
-}
-
-/// Connects from `address` to `target`. The calling thread must be in the clients' namespace.
-pub async fn connect_to(address: IpAddr, target: SocketAddr) -> io::Result<Stream> {
-    let socket = TcpSocket::new_v4()?;
-    socket.bind(SocketAddr::new(address, 0))?;
-    let stream = socket.connect(target).await?;
-    stream.set_nodelay(true)?;
-    Ok(BufReader::new(stream))
 }
 
 fn is_open(stream: &Stream) -> bool {

@@ -34,6 +34,7 @@ mod survey;
 mod verified_return;
 mod wire;
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 // The model takes the generator from here, because the tests of `node/diagnosis` include the model too.
@@ -88,6 +89,23 @@ fn survey_from_env(defaults: Survey) -> Survey {
 
 fn sites_from_seeds<S>(seeds: &[u64], draw: fn(u64) -> S) -> Vec<(String, S)> {
     seeds.iter().map(|seed| (format!("seed {seed}"), draw(*seed))).collect()
+}
+
+/// The sequence of a seed is that of its predecessor, shifted by one number. That must cost no variety.
+#[test]
+fn consecutive_seeds_give_as_many_different_sites_as_distant_seeds() {
+    // Seeds at a multiple of this distance agree in all that the seed itself selects.
+    const DISTANCE: u64 = 120 * lasting_faults::SEED_CYCLE;
+    let generators: [fn(u64) -> String; 2] = [
+        |seed| format!("{:?}", lasting_faults::draw_site(seed)),
+        |seed| bad_links::Site { seed: 0, ..bad_links::Site::draw(seed) }.to_string(),
+    ];
+    for draw in generators {
+        let count = |step: u64| (1..=1000).map(|n| draw(n * step)).collect::<BTreeSet<_>>().len();
+        let (consecutive, distant) = (count(1), count(DISTANCE + 1));
+        println!("{consecutive} different sites from consecutive seeds, and {distant} from distant ones");
+        assert!(consecutive * 100 >= distant * 95);
+    }
 }
 
 #[test]

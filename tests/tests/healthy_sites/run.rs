@@ -5,6 +5,7 @@ use std::thread;
 
 use anyhow::{Context, Result};
 use komainu_lab::Lab;
+use komainu_tests::faults::wire::Wire;
 use tokio::runtime::Runtime;
 
 use crate::backend::{Application, Backend};
@@ -40,14 +41,14 @@ pub fn run_site(site: &Site, service_toml: &str) -> Result<(Comparison, String)>
     Ok((Comparison { komainu: komainu?, plain: [first?, second?] }, log))
 }
 
-/// The clients, backends and wires around one balancer. They are tasks on one thread, and end when the
-/// run is dropped.
+/// The clients, backends and wires around one balancer. They end when the run is dropped.
 pub struct Run {
     site: Site,
     runtime: Runtime,
     pub clock: Clock,
     application: Arc<Application>,
     users: Vec<User>,
+    _wires: Vec<Wire>,
 }
 
 impl Run {
@@ -66,11 +67,12 @@ impl Run {
             let host = lab.host(&backend_host(index));
             Backend::start(host, SERVICE_PORT, index, &site.quirks, &clock, &application)?;
         }
+        let mut wires = Vec::new();
         for side in [Side::Clients, Side::Backends].into_iter().filter(|side| site.has_network_quirk(*side)) {
-            wire::start(&lab, site, side, &clock)?;
+            wires.push(wire::start(&lab, site, side, clock.clone())?);
         }
         drop(context);
-        Ok((lab, Run { site: site.clone(), runtime, clock, application, users: Vec::new() }))
+        Ok((lab, Run { site: site.clone(), runtime, clock, application, users: Vec::new(), _wires: wires }))
     }
 
     /// Places the users, and then activates the bans and firewalls, which need their addresses.

@@ -1,104 +1,31 @@
-//! Copies frames between two segments, and delays, drops or duplicates them on the way. Unlike netem,
-//! it needs no kernel module and can hit one particular packet of a connection.
+//! The quirks of a site's network, which a wire on either side of the balancer applies.
 
 use std::collections::HashMap;
-use std::io::{self, Read};
-use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 use komainu_lab::Lab;
+use komainu_tests::faults::wire::Wire;
 use komainu_tests::kit::Rng;
-use nix::sys::socket::{bind, setsockopt, sockopt};
-use socket2::{Domain, Protocol, Socket, Type};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
 
-use crate::clock::{Clock, sleep_ms};
+use crate::clock::Clock;
 use crate::model::{Packet, PacketChoice, Quirk, Scope, Side, Site};
 use crate::network::{SERVICE_PORT, backend_mac, wire_name};
 
-/// The buffer holds every frame of a burst while the wire waits for a CPU.
-const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
-/// An Ethernet header and the lab's MTU.
-pub const MAX_FRAME_BYTES: usize = 14 + 1500;
-
-/// Starts the wire on `side` in the current runtime.
-pub fn start(lab: &Lab, site: &Site, side: Side, clock: &Clock) -> Result<()> {
-    let host = lab.host(wire_name(side));
-    let open = |port: usize| -> Result<_> {
-        let socket = host.run_in_namespace(|| open_port(&host.interfaces()[port].name))?;
-        // SAFETY: the socket owns its descriptor, and keeps it open until it is dropped.
-        Ok(Arc::new(unsafe { AsyncFd::register(socket) }.map_err(io::Error::from)?))
-    };
-    let (near, far) = (open(0)?, open(1)?);
-    let faults = Arc::new(Mutex::new(Faults {
+/// Starts the wire on `side`.
+pub fn start(lab: &Lab, site: &Site, side: Side, clock: Clock) -> Result<Wire> {
+    let mut faults = Faults {
         quirks: site.quirks.clone(),
         side,
         backend_macs: (0..site.config.all_backends()).map(|index| backend_mac(lab, index)).collect(),
         connections: HashMap::new(),
         rng: Rng::new(site.traffic_seed),
-    }));
-    tokio::spawn(copy_frames(near.clone(), far.clone(), faults.clone(), clock.clone()));
-    tokio::spawn(copy_frames(far, near, faults, clock.clone()));
-    Ok(())
-}
-
-pub fn open_port(interface: &str) -> Result<Socket> {
-    let all_protocols = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
-    let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(all_protocols))?;
-    let address = nix::ifaddrs::getifaddrs()?
-        .filter(|entry| entry.interface_name == interface)
-        .find_map(|entry| entry.address?.as_link_addr().copied())
-        .with_context(|| format!("failed to find the wire's interface {interface}"))?;
-    bind(socket.as_raw_fd(), &address)?;
-    setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)?;
-    // Until it was bound, the socket also received the frames of the other interface.
-    while let Ok(1) = (&socket).read(&mut [0]) {}
-    Ok(socket)
-}
-
-async fn copy_frames(
-    from: Arc<AsyncFd<Socket>>,
-    to: Arc<AsyncFd<Socket>>,
-    faults: Arc<Mutex<Faults>>,
-    clock: Clock,
-) {
-    // One queue keeps the delayed frames in order. The finite schedule bounds its length.
-    let (delay_line, mut delayed) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
-    let output = to.clone();
-    tokio::spawn(async move {
-        while let Some((due, frame)) = delayed.recv().await {
-            sleep_until(due).await;
-            transmit(&output, &frame);
-        }
-    });
-    let mut buffer = [0; MAX_FRAME_BYTES];
-    while let Ok(len) = from.async_io(Interest::READABLE, |mut socket| socket.read(&mut buffer)).await {
-        let frame = &buffer[..len];
-        let fate = clock.now_ms().map_or_else(Fate::default, |now| faults.lock().unwrap().decide(frame, now));
-        if let Some(late_ms) = fate.duplicate_after_ms {
-            let (to, frame) = (to.clone(), frame.to_vec());
-            tokio::spawn(async move {
-                sleep_ms(fate.delay_ms + late_ms).await;
-                transmit(&to, &frame);
-            });
-        }
-        match fate {
-            Fate { is_lost: true, .. } => {}
-            Fate { delay_ms: 0, .. } => transmit(&to, frame),
-            _ => _ = delay_line.send((Instant::now() + Duration::from_millis(fate.delay_ms), frame.to_vec())),
-        }
-    }
-}
-
-fn transmit(port: &AsyncFd<Socket>, frame: &[u8]) {
-    // A full queue drops the frame, as it does in a switch.
-    let _ = port.get_ref().send(frame);
+    };
+    Wire::start(lab.host(wire_name(side)), move |frame| {
+        let fate = clock.now_ms().map_or_else(Fate::default, |now| faults.decide(frame, now));
+        let original = (!fate.is_lost).then_some(fate.delay_ms);
+        original.into_iter().chain(fate.duplicate_after_ms.map(|late_ms| fate.delay_ms + late_ms)).collect()
+    })
 }
 
 /// The treatment of one frame.

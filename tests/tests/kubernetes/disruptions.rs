@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::http::{RequestCounts, RequestLoop};
+use komainu_tests::faults::{cut_power, power};
 use serde_json::json;
 
 use crate::fixture::{BALANCERS, MODE_ANNOTATION, Site, port, retry, service};
@@ -60,11 +60,7 @@ fn assert_power_loss_spares_synchronised_requests(site: &mut Site, vips: &[IpAdd
     let (unsynchronised, all_counts) = count_requests(site, vips, "power loss of the balancer", |site| {
         sleep(Duration::from_secs(1));
         let began = Instant::now();
-        site.bed.cluster.kill_daemon_and_monitor(&owner);
-        // The kernel forwards new connections until the cables are unplugged.
-        for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-            site.bed.cluster.lab.unplug_cable(&owner, segment).unwrap();
-        }
+        cut_power(&mut site.bed.cluster, &owner).unwrap();
         let ended = Instant::now();
         site.kill(&owner, "controller");
         began - FLOW_SYNC_DELAY..ended
@@ -160,7 +156,7 @@ fn clients_of_the_local_policy_notice_only_the_power_loss_of_a_node() {
     site.apply(&[service("late", "web", json!({}), json!({}))]);
     site.vip_probe((site.vips("late")[0], 80)).wait_until_served();
 
-    site.bed.cluster.lab.unplug_cable("node2", SERVICE_SEGMENT).unwrap();
+    power::switch_off(&site.bed.cluster.lab, &["node2"]).unwrap();
     sleep(DETECTION_TIME);
     assert_unnoticed(site, vips, "after the checks have found a node's power loss", |_| {});
 }

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
@@ -16,15 +16,17 @@ use komainu_lab::traffic::http::send_requests;
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_tests::chaos::ClusterType;
 use komainu_tests::chaos::administrator::Administrator;
-use komainu_tests::chaos::store::{quarantined_stores, take_snapshot};
+use komainu_tests::faults::store::{
+    corrupt_log, quarantined_stores, revert_to_snapshot, take_snapshot, truncate_log,
+};
+use komainu_tests::faults::{Injector, Nodes};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, TestCpuDemand, VIP_PROBE_INTERVAL, vip, with_tolerant_health_checks};
 use time::OffsetDateTime;
 
-use crate::injector::{FaultInjector, inject_store_fault, wait_until_down};
 use crate::ledger::Ledger;
 use crate::owners::SplitBrainAllowance;
-use crate::schedule::{Change, Fault, Schedule, Step, StoreFault};
+use crate::schedule::{Change, Schedule, Step, StoreFault};
 use crate::store_guard::StoreGuard;
 
 /// How long an administrator waits for an acknowledgement during the faults.
@@ -33,6 +35,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The file in the lab's directory that records every step with its real time and its result.
 const JOURNAL_FILE: &str = "journal";
+/// The number of bytes that a truncated log loses.
+const TRUNCATED_BYTES: usize = 20;
 
 /// A cluster that runs one episode after another.
 pub struct EpisodeRunner {
@@ -110,7 +114,7 @@ impl EpisodeRunner {
 
         let may_conflict = self.cluster_type == ClusterType::Pair || summary.store_fault.is_some();
         let recovery = self.check_recovery(may_conflict);
-        let daemons = FaultInjector::default().check_daemons(&self.bed.cluster);
+        let daemons = check_daemons(&self.bed.cluster, &Injector::default());
         let claims = monitor.stop();
         let results = [daemons, allowance.check(&claims, origin), recovery];
         let failures: Vec<_> =
@@ -147,7 +151,7 @@ impl EpisodeRunner {
     ) -> Result<EpisodeSummary> {
         let EpisodeRunner { bed, authority, ledger, journal, .. } = self;
         let (cluster, authority, ledger, journal) = (&mut bed.cluster, &*authority, &*ledger, &*journal);
-        let mut faults = FaultInjector::default();
+        let mut faults = Injector::default();
         let mut summary = EpisodeSummary::default();
         let mut store_guard = schedule.store_fault().map(|(node, _)| StoreGuard::new(node));
         std::thread::scope(|scope| {
@@ -158,19 +162,21 @@ impl EpisodeRunner {
                 std::thread::sleep(at.saturating_sub(origin.elapsed()));
                 write_to_journal(journal, origin, &format!("{step:?}"));
                 match step {
-                    Step::Start(fault) => {
+                    Step::Start(fault, store_fault) => {
                         store_guard.iter_mut().for_each(|guard| guard.prepare_for(cluster, fault));
+                        check_daemons(cluster, &faults)?;
                         faults.start(cluster, fault)?;
                         summary.faults += 1;
-                        if let Fault::Down(_, _, Some(_)) = fault {
+                        if store_fault.is_some() {
                             commands_before_shutdown = commands.len();
                         }
                     }
-                    Step::End(fault) => {
-                        if let Fault::Down(node, _, Some(store_fault)) = fault
+                    Step::End(fault, store_fault) => {
+                        if let Some(store_fault) = store_fault
                             && let Some(guard) = store_guard.take()
                         {
-                            wait_until_down(cluster, node)?;
+                            let node = &fault.halted_hosts()[0];
+                            cluster.wait_until_down(node)?;
                             // A command that is still running may yet report an acknowledgement.
                             let running = commands[..commands_before_shutdown].iter();
                             let running: Vec<_> =
@@ -254,6 +260,26 @@ impl EpisodeRunner {
             quarantined_stores(cluster, &node)?.iter().try_for_each(std::fs::remove_dir_all)?;
         }
         Ok(conflicts.len())
+    }
+}
+
+/// Fails if a daemon that should be running has exited.
+fn check_daemons(cluster: &Cluster, faults: &Injector) -> Result<()> {
+    for node in cluster.node_names().iter().filter(|node| !faults.is_halted(node)) {
+        if let Some(status) = cluster.node_process(node).try_wait() {
+            bail!("{node} exited unexpectedly: {status}");
+        }
+    }
+    Ok(())
+}
+
+/// Applies a fault to the store of a node that is down.
+fn inject_store_fault(cluster: &mut Cluster, node: &str, fault: StoreFault, seed: u64) -> Result<()> {
+    match fault {
+        StoreFault::Corrupted => corrupt_log(cluster, node, seed),
+        StoreFault::Truncated => truncate_log(cluster, node, TRUNCATED_BYTES),
+        StoreFault::Emptied => Ok(cluster.wipe_data_dir(node)?),
+        StoreFault::Reverted => revert_to_snapshot(cluster, node),
     }
 }
 

@@ -2,7 +2,6 @@
 //! changes. The section "Chaos tests" of `docs/internals/testing.md` gives the rules.
 //!
 //! - [`schedule`] derives the faults and changes of an episode from a seed.
-//! - [`injector`] starts and ends the faults.
 //! - [`ledger`] records which changes the cluster acknowledged.
 //! - [`store_guard`] decides whether a store may fail.
 //! - [`owners`] decides when two owners are allowed.
@@ -12,7 +11,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod episode;
-mod injector;
 mod ledger;
 mod owners;
 mod schedule;

@@ -6,9 +6,7 @@ use anyhow::{Result, bail, ensure};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::vip_monitor::VipClaimLog;
 use komainu_tests::chaos::ClusterType;
-
-use crate::injector::FaultInjector;
-use crate::schedule::Link;
+use komainu_tests::faults::{Fault, Injector, Link};
 
 /// How long two owners may remain after a partition. The documented limit is one second, and the
 /// nodes use three times the default timing.
@@ -34,10 +32,10 @@ impl SplitBrainAllowance {
     }
 
     /// Opens or closes a period after a fault has started or ended.
-    pub fn update(&mut self, faults: &FaultInjector, has_reverted_store: bool) {
+    pub fn update(&mut self, faults: &Injector, has_reverted_store: bool) {
         let is_cut = |network| {
             let directions = [("lb1", "lb2"), ("lb2", "lb1")];
-            directions.into_iter().all(|(from, to)| faults.is_cut(&Link { from, to, network }))
+            directions.into_iter().all(|(from, to)| faults.is_cut(&Link::new(from, to, network)))
         };
         let is_allowed = match self.cluster_type {
             ClusterType::Pair => is_cut(CLUSTER_SEGMENT) && is_cut(SERVICE_SEGMENT),
@@ -45,7 +43,8 @@ impl SplitBrainAllowance {
             ClusterType::PairWithWitness => has_reverted_store && is_cut(CLUSTER_SEGMENT),
             ClusterType::PairWithSafetyPolicy => false,
         };
-        let is_over = !is_allowed && !faults.is_frozen("lb1") && !faults.is_frozen("lb2");
+        let is_frozen = |node: &str| faults.active_faults().contains(&Fault::Freeze(node.to_owned()));
+        let is_over = !is_allowed && !is_frozen("lb1") && !is_frozen("lb2");
         match self.periods.last_mut() {
             Some((_, end @ None)) => *end = is_over.then(|| Instant::now() + STEP_DOWN_TIME),
             _ if is_allowed => self.periods.push((Instant::now(), None)),

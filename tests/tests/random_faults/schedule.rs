@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::chaos::ClusterType;
+use komainu_tests::faults::{Fault, Link};
 use komainu_tests::kit::Rng;
 
 /// Faults start within this time, in milliseconds.
@@ -20,26 +21,10 @@ const CHANGES_PER_EPISODE: Range<u64> = 6..20;
 const INITIAL_USER_COUNT: usize = 2;
 /// The port of the first service that an administrator adds.
 const FIRST_SERVICE_PORT: usize = 10_000;
+/// The port on which the nodes of the lab talk to each other.
+const CLUSTER_PORT: u16 = 7800;
 
 pub type NodeName = &'static str;
-
-/// One direction of the connection between two nodes on one network.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Link {
-    pub from: NodeName,
-    pub to: NodeName,
-    pub network: &'static str,
-}
-
-/// How a node goes down.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shutdown {
-    /// `kill -9` of the daemon, whose monitor process then notifies the other nodes.
-    Kill,
-    CleanStop,
-    /// The daemon, its monitor process and its links fail at once.
-    PowerLoss,
-}
 
 /// A fault of a store whose node is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,15 +34,6 @@ pub enum StoreFault {
     Emptied,
     /// The data directory returns to its contents at the start of the episode.
     Reverted,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
-    Down(NodeName, Shutdown, Option<StoreFault>),
-    Freeze(NodeName),
-    Partition(Vec<Link>),
-    /// The node exchanges UDP datagrams with the other nodes, but no TCP segments.
-    TcpBlocked(NodeName),
 }
 
 /// A change by an administrator. Its name occurs in no other name of the cluster.
@@ -71,8 +47,9 @@ pub enum Change {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    Start(Fault),
-    End(Fault),
+    /// The store fault hits the halted node, just before the fault ends.
+    Start(Fault, Option<StoreFault>),
+    End(Fault, Option<StoreFault>),
     Administer(NodeName, Change),
 }
 
@@ -92,10 +69,13 @@ impl Schedule {
         let mut rng = Rng::new(Rng::new(seed).next_u64());
         let nodes = &["lb1", "lb2", "wit"][..cluster_type.voter_count()];
         let faults = generate_faults(&mut rng, nodes);
+        let store_fault = draw_store_fault(&mut rng, &faults);
         let end_ms = faults.iter().map(|(period, _)| period.end).max().unwrap();
         let mut steps = Vec::new();
-        for (period, fault) in faults {
-            steps.extend([(period.start, Step::Start(fault.clone())), (period.end, Step::End(fault))]);
+        for (index, (period, fault)) in faults.into_iter().enumerate() {
+            let store_fault = store_fault.filter(|(own, _)| *own == index).map(|(_, kind)| kind);
+            steps.push((period.start, Step::Start(fault.clone(), store_fault)));
+            steps.push((period.end, Step::End(fault, store_fault)));
         }
 
         let name = |kind: &str, number: usize| format!("{kind}-{episode:02}-{number:02}");
@@ -130,21 +110,11 @@ impl Schedule {
     }
 
     /// Returns the store fault and its node. An episode has at most one.
-    pub fn store_fault(&self) -> Option<(NodeName, StoreFault)> {
+    pub fn store_fault(&self) -> Option<(&str, StoreFault)> {
         self.steps.iter().find_map(|(_, step)| match step {
-            Step::Start(Fault::Down(node, _, Some(fault))) => Some((*node, *fault)),
+            Step::Start(fault, Some(kind)) => Some((fault.halted_hosts()[0].as_str(), *kind)),
             _ => None,
         })
-    }
-}
-
-impl Fault {
-    /// Returns the node whose daemon does not run during this fault.
-    pub fn halted_node(&self) -> Option<NodeName> {
-        match self {
-            Fault::Down(node, ..) | Fault::Freeze(node) => Some(node),
-            Fault::Partition(_) | Fault::TcpBlocked(_) => None,
-        }
     }
 }
 
@@ -165,7 +135,7 @@ fn generate_faults(rng: &mut Rng, nodes: &[NodeName]) -> Vec<(Range<u64>, Fault)
     if rng.one_in_n_chance(4) {
         let start = random_in(rng, FAULT_START_MS);
         for node in nodes {
-            faults.push((random_period_from(rng, start), Fault::Down(node, Shutdown::PowerLoss, None)));
+            faults.push((random_period_from(rng, start), Fault::power_loss(node)));
         }
     }
     let count = random_in(rng, FAULTS_PER_EPISODE) as usize;
@@ -173,7 +143,7 @@ fn generate_faults(rng: &mut Rng, nodes: &[NodeName]) -> Vec<(Range<u64>, Fault)
         let start = random_in(rng, FAULT_START_MS);
         let (period, fault) = (random_period_from(rng, start), random_fault(rng, nodes));
         let collides = |(other_period, other): &(Range<u64>, Fault)| {
-            fault.halted_node().is_some_and(|node| other.halted_node() == Some(node))
+            fault.halted_hosts().iter().any(|node| other.halted_hosts().contains(node))
                 && period.start <= other_period.end
                 && other_period.start <= period.end
         };
@@ -181,27 +151,27 @@ fn generate_faults(rng: &mut Rng, nodes: &[NodeName]) -> Vec<(Range<u64>, Fault)
             faults.push((period, fault));
         }
     }
-    let store_fault = faults.iter_mut().find_map(|(_, fault)| match fault {
-        Fault::Down(_, _, store_fault) => Some(store_fault),
-        _ => None,
-    });
-    if let Some(store_fault) = store_fault
-        && !rng.one_in_n_chance(3)
-    {
-        use StoreFault::{Corrupted, Emptied, Reverted, Truncated};
-        *store_fault = Some(rng.choose(&[Corrupted, Truncated, Emptied, Reverted, Reverted]));
-    }
     faults
+}
+
+/// Returns a store fault, and the index of the first fault that ends a daemon.
+fn draw_store_fault(rng: &mut Rng, faults: &[(Range<u64>, Fault)]) -> Option<(usize, StoreFault)> {
+    use StoreFault::{Corrupted, Emptied, Reverted, Truncated};
+    let ends_daemon =
+        |fault: &Fault| matches!(fault, Fault::Crash(_) | Fault::CleanStop(_) | Fault::PowerLoss(_));
+    let index = faults.iter().position(|(_, fault)| ends_daemon(fault))?;
+    (!rng.one_in_n_chance(3))
+        .then(|| (index, rng.choose(&[Corrupted, Truncated, Emptied, Reverted, Reverted])))
 }
 
 fn random_fault(rng: &mut Rng, nodes: &[NodeName]) -> Fault {
     let node = rng.choose(nodes);
     match rng.random_below(10) {
-        0 => Fault::Down(node, Shutdown::Kill, None),
-        1 | 2 => Fault::Down(node, Shutdown::CleanStop, None),
-        3 => Fault::Down(node, Shutdown::PowerLoss, None),
-        4 => Fault::Freeze(node),
-        5 => Fault::TcpBlocked(node),
+        0 => Fault::Crash(node.to_owned()),
+        1 | 2 => Fault::CleanStop(node.to_owned()),
+        3 => Fault::power_loss(node),
+        4 => Fault::Freeze(node.to_owned()),
+        5 => Fault::TcpBlocked(node.to_owned(), CLUSTER_PORT),
         _ => Fault::Partition(random_partition(rng, nodes, node)),
     }
 }
@@ -221,17 +191,11 @@ fn random_partition(rng: &mut Rng, nodes: &[NodeName], node: NodeName) -> Vec<Li
         // The witness is only on the cluster network.
         let networks = if [node, peer].contains(&"wit") { &[CLUSTER_SEGMENT] } else { networks };
         for &network in networks {
-            links.extend(outbound.then_some(Link { from: node, to: peer, network }));
-            links.extend(inbound.then_some(Link { from: peer, to: node, network }));
+            links.extend(outbound.then_some(Link::new(node, peer, network)));
+            links.extend(inbound.then_some(Link::new(peer, node, network)));
         }
     }
     links
-}
-
-impl fmt::Debug for Link {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to {} on {}", self.from, self.to, self.network)
-    }
 }
 
 impl fmt::Display for Schedule {

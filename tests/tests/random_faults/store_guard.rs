@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use komainu_lab::cluster::Cluster;
 use komainu_tests::chaos::administrator::{Administrator, Conflict};
+use komainu_tests::faults::{Fault, Injector};
 
-use crate::injector::FaultInjector;
 use crate::ledger::Ledger;
-use crate::schedule::{Fault, NodeName};
 
 /// A node that does not respond within this time does not count as current.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,26 +18,26 @@ type NodeState = (BTreeSet<String>, Vec<Conflict>);
 /// Knows what the intact stores contain, even while their nodes are down or frozen.
 pub struct StoreGuard {
     /// The node whose store will fail.
-    faulty_node: NodeName,
+    faulty_node: String,
     /// The report of each other node from just before it was last halted.
-    states_before_halt: BTreeMap<NodeName, Option<NodeState>>,
+    states_before_halt: BTreeMap<String, Option<NodeState>>,
 }
 
 impl StoreGuard {
-    pub fn new(faulty_node: NodeName) -> StoreGuard {
-        StoreGuard { faulty_node, states_before_halt: BTreeMap::new() }
+    pub fn new(faulty_node: &str) -> StoreGuard {
+        StoreGuard { faulty_node: faulty_node.to_owned(), states_before_halt: BTreeMap::new() }
     }
 
     /// Reads the state of the node that `fault` is about to halt.
     pub fn prepare_for(&mut self, cluster: &Cluster, fault: &Fault) {
-        if let Some(node) = fault.halted_node().filter(|node| *node != self.faulty_node) {
-            self.states_before_halt.insert(node, query_state(cluster, node));
+        for node in fault.halted_hosts().iter().filter(|node| **node != self.faulty_node) {
+            self.states_before_halt.insert(node.clone(), query_state(cluster, node));
         }
     }
 
     /// Returns whether one of the intact stores has every change of `required`.
-    pub fn has_current_store(&self, cluster: &Cluster, faults: &FaultInjector, required: &Ledger) -> bool {
-        cluster.node_names().iter().filter(|node| *node != self.faulty_node).any(|node| {
+    pub fn has_current_store(&self, cluster: &Cluster, faults: &Injector, required: &Ledger) -> bool {
+        cluster.node_names().iter().filter(|node| **node != self.faulty_node).any(|node| {
             let state = match faults.is_halted(node) {
                 true => self.states_before_halt[node.as_str()].clone(),
                 false => query_state(cluster, node),

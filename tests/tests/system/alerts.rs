@@ -10,12 +10,11 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use komainu_lab::cluster::wait_for;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::faults::disk::SmallDisk;
 use komainu_tests::kit::{Behaviour, Reply, tls};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config};
 use serde_json::Value;
-
-use crate::cluster::SmallDisk;
 
 /// The port on which the test's HTTPS webhook receiver ([`start_webhook_receiver`]) listens.
 pub const WEBHOOK_PORT: u16 = 8443;

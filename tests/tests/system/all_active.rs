@@ -18,6 +18,7 @@ use komainu_lab::traffic::churn::{ChurnClient, ChurnReport};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::bird::{self, ROUTED_VIPS};
+use komainu_tests::faults::{boot, cut_power};
 use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, with_tolerant_health_checks};
@@ -279,8 +280,9 @@ impl EcmpFixture {
         }
         let running = self.test_bed.cluster.running_nodes().len();
         for node in self.test_bed.cluster.node_names().into_iter().take(before.max(running)) {
-            for interface in self.test_bed.host(&node).interfaces() {
-                self.test_bed.cluster.lab.plug_cable(&node, &interface.segment).unwrap();
+            // BIRD ends only with the power of its host.
+            if !self.bird_processes.contains_key(&node) {
+                boot(&mut self.test_bed.cluster, &node).unwrap();
             }
             self.test_bed.cluster.start(&node).unwrap();
             self.bird_processes
@@ -446,7 +448,8 @@ fn thousand_connections_survive_every_kind_of_balancer_failure() {
         });
         site.assert_connections_survive(&format!("{who} loses power"), |site| {
             let name = site.pick_balancer(owner);
-            bird::power_off(&mut site.test_bed.cluster, site.bird_processes.remove(&name).unwrap(), &name);
+            cut_power(&mut site.test_bed.cluster, &name).unwrap();
+            site.bird_processes.remove(&name);
         });
         site.assert_connections_survive(&format!("{who} is paused for 5 s"), |site| {
             let name = site.pick_balancer(owner);

@@ -1,6 +1,5 @@
 //! Cluster configuration, membership and storage.
 
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use komainu_lab::cluster::{
@@ -10,13 +9,13 @@ use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, standard};
+use komainu_tests::faults::disk::SmallDisk;
 use komainu_tests::kit::{Client, Request};
 use komainu_tests::{
     GROUP_NAME, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestCpuDemand, TestRunPermit,
     VIP_PROBE_INTERVAL, configured_data_path, http_address, standard_web_cluster_config, vip,
     with_tolerant_health_checks,
 };
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// Returns the standard configuration ([`standard_web_cluster_config`]) with health checks that tolerate a busy
 /// test machine.
@@ -174,30 +173,6 @@ fn single_node_serves_and_keeps_its_configuration_across_a_restart() {
         bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.wait_for_owner();
         bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    }
-}
-
-/// A 16 MB file system that is unmounted on drop.
-pub struct SmallDisk(pub PathBuf);
-
-impl SmallDisk {
-    pub fn mount(at: &Path) -> SmallDisk {
-        mount(Some("komainu-test"), at, Some("tmpfs"), MsFlags::empty(), Some("size=16m")).unwrap();
-        SmallDisk(at.to_owned())
-    }
-
-    /// Takes all free space, as another program's log file would.
-    pub fn fill(&self) {
-        let filler = std::fs::File::options().create(true).append(true).open(self.0.join("filler"));
-        let full = std::io::copy(&mut std::io::repeat(1), &mut filler.unwrap()).unwrap_err();
-        assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Detach lazily, because a node may still have files open.
-        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
     }
 }
 

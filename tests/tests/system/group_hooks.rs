@@ -8,6 +8,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::process::process_exists;
 use komainu_lab::topology::StandardTopology;
 use komainu_proto::diagnostics::testing::assert_raised_and_cleared;
+use komainu_tests::faults::{boot, cut_power};
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, standard_web_cluster_config, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -81,7 +82,7 @@ fn start_node_and_wait(bed: &mut TestBed, node: &str) {
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
-/// Kills a daemon together with the process that runs its hooks, as a power failure does.
+/// Kills a daemon together with the process that runs its hooks, as systemd does.
 fn kill_daemon_and_hook_runner(bed: &mut TestBed, node: &str) {
     let runner = read_hook_file(bed, node, "runner").trim().parse().unwrap();
     bed.cluster.send_signal_to_node(node, Signal::SIGSTOP);
@@ -162,11 +163,12 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     start_node_and_wait(&mut bed, &first);
 
     // After a power failure, the hook for losing the VIP group runs when the daemon next starts.
-    kill_daemon_and_hook_runner(&mut bed, &second);
+    cut_power(&mut bed.cluster, &second).unwrap();
     let lost_at_next_start = ownership_loss_hook_log_line(epoch, "crash");
     let epoch = wait_for_ownership_gain_hook(&bed, &first);
     assert!(!read_hook_file(&bed, &second, "log").contains(&lost_at_next_start));
-    start_node_and_wait(&mut bed, &second);
+    boot(&mut bed.cluster, &second).unwrap();
+    bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_hook(&bed, &second, &lost_at_next_start);
 
     // A clean stop waits for the loss hook.

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
+use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_tests::faults::{boot, cut_power};
 use komainu_tests::{GROUP_NAME, TestCpuDemand};
 
 use self::site::Site;
@@ -101,17 +102,10 @@ fn restart_does_not_wait_for_connections_that_a_power_loss_has_ended() {
         site.wait_until_whole();
     }
 
-    // The lab's kernel survives the power loss, so it must give the socket up before the node returns.
-    site.bed.host(&owner).set_sysctl("ipv4/tcp_orphan_retries", "1").unwrap();
-    site.bed.cluster.lab.unplug_cable(&owner, SERVICE_SEGMENT).unwrap();
-    site.cut_power(&owner);
-    wait_for("the end of the proxy's socket", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let sockets = site.client_sockets(&owner);
-        sockets.is_empty().then_some(()).ok_or(sockets)
-    })
-    .unwrap();
-    site.bed.cluster.lab.plug_cable(&owner, SERVICE_SEGMENT).unwrap();
-    site.start(&owner);
+    cut_power(&mut site.bed.cluster, &owner).unwrap();
+    assert_ne!(site.owner(), owner);
+    boot(&mut site.bed.cluster, &owner).unwrap();
+    site.wait_until_whole();
 
     site.run_and_restart(&owner, &["node", "rename", "east"]);
     let output = std::fs::read_to_string(site.file(&owner, "rename")).unwrap();

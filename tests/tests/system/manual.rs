@@ -6,8 +6,9 @@ use std::fs;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::BACKEND_HTTP_PORT;
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::faults::cut_power;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, TestCpuDemand, http_service, vip};
 
@@ -64,10 +65,7 @@ fn tutorial_site_survives_a_drain_a_switchover_and_a_power_failure() {
     let second_owner = wait_for_tutorial_owner(&bed, &first_owner);
     wait_for_backends(&bed, HTTPS_URL, &[], &["lb1", "lb2"]);
 
-    bed.cluster.kill_daemon_and_monitor(&second_owner);
-    for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-        bed.cluster.lab.unplug_cable(&second_owner, segment).unwrap();
-    }
+    cut_power(&mut bed.cluster, &second_owner).unwrap();
     assert_eq!(wait_for_tutorial_owner(&bed, &second_owner), first_owner);
     wait_for_backends(&bed, HTTPS_URL, &[], &[&first_owner]);
 }

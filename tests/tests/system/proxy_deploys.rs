@@ -110,12 +110,7 @@ fn request_with_cookie(bed: &TestBed, cookie: &str) -> String {
 /// releases, which could not add backends at run time.
 fn open_websocket(bed: &TestBed, server: &str) -> Connection {
     let mut connection = bed.vip_client(SHOP_PORT).connect().unwrap();
-    let request = Request::get("/")
-        .header(&format!("Cookie: SRV={server}"))
-        .header("Connection: Upgrade")
-        .header("Upgrade: websocket")
-        .header("Sec-WebSocket-Version: 13")
-        .header("Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==");
+    let request = Request::get("/").header(&format!("Cookie: SRV={server}")).websocket();
     let head = request.send_on(&mut connection).unwrap().head;
     assert!(head.starts_with("HTTP/1.1 101 ") && !head.contains("SRV="), "{head}");
     connection

@@ -15,6 +15,7 @@ use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::get;
 use komainu_lab::traffic::stream::{UdpStream, UdpStreamReport, UdpStreamSettings};
 use komainu_tests::bird::{self, ROUTED_VIPS};
+use komainu_tests::faults::cut_power;
 use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, TestCpuDemand};
 use nix::sys::signal::Signal;
 
@@ -176,7 +177,5 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
     bed.start_nodes();
 
     // After a power loss the router withdraws the routes when BFD times out.
-    measure_ownership_change(&mut bed, "power off", |bed, owner| {
-        bird::power_off(&mut bed.cluster, birds.remove(owner).unwrap(), owner)
-    });
+    measure_ownership_change(&mut bed, "power off", |bed, owner| cut_power(&mut bed.cluster, owner).unwrap());
 }

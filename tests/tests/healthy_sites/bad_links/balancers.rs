@@ -13,6 +13,7 @@ use komainu_lab::topology::{
     HostSpec, INSIDE_SEGMENT, REMOTE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr,
 };
 use komainu_tests::GROUP_NAME;
+use komainu_tests::faults::Fault;
 use komainu_tests::nftables::load_nftables_rules;
 
 use super::clients::CLIENT_HOST;
@@ -73,11 +74,11 @@ impl Komainu {
         &self.cluster.lab
     }
 
-    pub fn crash_owner(&mut self) -> Instant {
-        let crashed_at = self.cluster.sigkill(&self.owner);
+    pub fn crash_owner(&mut self) -> Result<Instant> {
+        let crashed_at = Fault::Crash(self.owner.clone()).inject(&mut self.cluster)?;
         self.owner = if self.owner == "lb1" { "lb2" } else { "lb1" }.to_owned();
         self.expected_warnings.extend(WARNINGS_AFTER_CRASH.map(str::to_owned));
-        crashed_at
+        Ok(crashed_at)
     }
 
     pub fn alarms(&self) -> Result<Vec<String>> {

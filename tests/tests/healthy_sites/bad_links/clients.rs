@@ -3,16 +3,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use komainu_lab::Lab;
 use komainu_lab::topology::addr;
-use komainu_tests::kit::Rng;
-use nix::sys::socket::{setsockopt, sockopt};
-use socket2::{Domain, Socket, Type};
+use komainu_tests::kit::{self, Rng};
+use socket2::Socket;
 
 use super::servers::Request;
 use super::site::Site;
@@ -139,24 +137,15 @@ impl Client {
         }
     }
 
-    fn local_address(&self, port: u16) -> SocketAddr {
-        SocketAddr::new(
-            addr::remote_segment_addresses(addr::CLIENT_HOST_NUMBER)[usize::from(self.site.is_ipv6)],
-            port,
-        )
+    fn kit_client(&self, port: u16) -> kit::Client {
+        let source = addr::remote_segment_addresses(addr::CLIENT_HOST_NUMBER)[usize::from(self.site.is_ipv6)];
+        kit::Client::new(self.site.service_address()).source(source).source_port(port)
     }
 
     fn talk_tcp(&mut self, connection: &mut Connection) -> io::Result<()> {
-        let service = self.site.service_address();
-        let socket = Socket::new(Domain::for_address(service), Type::STREAM, None)?;
-        socket.set_reuse_address(true)?;
-        socket.bind(&self.local_address(connection.port).into())?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        socket.set_write_timeout(Some(TIMEOUT))?;
-        setsockopt(&socket, sockopt::TcpFastOpenConnect, &self.site.has_fast_open)?;
-        socket.connect(&service.into())?;
+        let client = self.kit_client(connection.port).timeout(TIMEOUT).fast_open(self.site.has_fast_open);
+        let mut stream = client.tcp_socket()?;
         let kind = connection.kind;
-        let mut stream = TcpStream::from(socket);
         let request_count = if kind == Kind::LateRequest { 2 } else { self.rng.choose(&[1, 1, 3]) };
         for number in 0..request_count {
             let is_last = number + 1 == request_count;
@@ -187,9 +176,7 @@ impl Client {
 
     /// Every datagram must get an answer in the end, and always from the same backend.
     fn talk_udp(&mut self, connection: &mut Connection) -> io::Result<()> {
-        let socket = UdpSocket::bind(self.local_address(connection.port))?;
-        socket.connect(self.site.service_address())?;
-        socket.set_read_timeout(Some(UDP_RETRY_INTERVAL))?;
+        let socket = self.kit_client(connection.port).timeout(UDP_RETRY_INTERVAL).udp_socket()?;
         let mut backends = BTreeSet::new();
         for number in 0.. {
             let deadline = Instant::now() + TIMEOUT;

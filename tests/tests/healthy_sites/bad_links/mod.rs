@@ -17,7 +17,6 @@ use komainu_lab::Lab;
 
 use self::balancers::Komainu;
 use self::clients::{Connection, RUN_TIME};
-use self::link::Link;
 use self::servers::Servers;
 pub use self::site::Site;
 use crate::survey::{Attempt, Survey};
@@ -127,14 +126,14 @@ fn judge(connections: &[Connection], servers: &Servers, crashed_at: Option<Insta
 fn run_komainu(site: &Site, service_toml: &str) -> Result<(Run, BTreeSet<String>)> {
     let lab = balancers::build_lab(site, site.has_failover)?;
     let servers = Servers::start(&lab, site)?;
-    let _link = Link::start(&lab, site)?;
+    let _link = link::start(&lab, site)?;
     let mut komainu = Komainu::start(lab, site, service_toml)?;
     let clients = clients::start(komainu.lab(), site)?;
     let started_at = Instant::now();
     let mut crashed_at = None;
     if site.has_failover {
         thread::sleep(CRASH_TIME);
-        crashed_at = Some(komainu.crash_owner());
+        crashed_at = Some(komainu.crash_owner()?);
     }
     let mut alarms = BTreeSet::new();
     while started_at.elapsed() < RUN_TIME {
@@ -151,7 +150,7 @@ fn run_nftables(site: &Site) -> Result<Run> {
     let site = &site.for_nftables();
     let lab: Lab = balancers::build_lab(site, false)?;
     let servers = Servers::start(&lab, site)?;
-    let _link = Link::start(&lab, site)?;
+    let _link = link::start(&lab, site)?;
     balancers::start_nftables(&lab, site)?;
     let connections = clients::start(&lab, site)?.join().unwrap();
     Ok(judge(&connections, &servers, None))

@@ -2,30 +2,34 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::set_realtime_priority;
 use komainu_lab::{Host, Lab};
+use komainu_tests::faults::power::abort_connections;
+use komainu_tests::kit::{Client, Connection, Message, Request};
 use socket2::SockRef;
-use tokio::runtime::{Builder, Runtime};
-use tokio::time::{sleep, timeout};
 
 use super::judge::{Measure, Probe, Target, measures};
 use super::network::{PROGRAM_PORT, vip};
 use super::site::Site;
 use super::timeline::Timeline;
-use crate::client::{Response, connect_to, send_request};
-use crate::message::Stream;
-use crate::model::schedule::{PAGE, USERS};
+use crate::message::BACKEND_HEADER;
+use crate::model::schedule::USERS;
 use crate::network::{CLIENT_HOST, SERVICE_PORT, user_addresses};
 
+const PAGE_PATH: &str = "/page";
 /// The interval between two pings or new connections, which is also the resolution of the measures.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// A new connection fails if it has no response after this time.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// A connection of a pool waits for longer than any trial lasts.
+const POOL_PATIENCE: Duration = Duration::from_secs(600);
 /// The pause before each request or reconnection in a pool.
 const POOL_PAUSE: Duration = Duration::from_millis(500);
 /// A pool has this many connections to each server.
@@ -48,7 +52,8 @@ type SharedTimeline = Arc<Mutex<Timeline>>;
 pub struct Clients {
     /// A pool has a timeline for each connection, and the other measures have one.
     timelines: BTreeMap<Measure, Vec<SharedTimeline>>,
-    runtime: Runtime,
+    host: Host,
+    is_stopped: Arc<AtomicBool>,
 }
 
 /// The address that clients connect to, and what they expect from it.
@@ -73,18 +78,8 @@ impl Clients {
     pub fn start(lab: &Lab, site: &Site) -> Result<Clients> {
         let host = lab.host(CLIENT_HOST);
         configure_tcp(host)?;
-        let namespace = host.namespace().clone();
-        let prepare_thread = move || {
-            namespace.enter().unwrap();
-            // A client that waits for the CPU would report an interruption.
-            set_realtime_priority();
-        };
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .on_thread_start(prepare_thread)
-            .enable_all()
-            .build()?;
-        let mut clients = Clients { timelines: BTreeMap::new(), runtime };
+        let mut clients =
+            Clients { timelines: BTreeMap::new(), host: host.clone(), is_stopped: Arc::default() };
         for measure in measures(site) {
             clients.start_measure(site, measure);
         }
@@ -106,7 +101,7 @@ impl Clients {
             Probe::Vip if site.groups[measure.group].has_floating_ip => {}
             Probe::Vip => {
                 let timeline = self.add_timeline(measure, MAX_VIP_SILENCE);
-                self.runtime.spawn(send_pings(vip(measure.group), timeline));
+                self.spawn(move |is_stopped| send_pings(vip(measure.group), &timeline, is_stopped));
             }
             Probe::NewConnections(target) => {
                 let timeline = self.add_timeline(measure, MAX_SILENCE);
@@ -114,7 +109,9 @@ impl Clients {
                 let vip_timeline =
                     (target == Target::Program).then(|| self.add_timeline(vip_measure, MAX_VIP_SILENCE));
                 let destination = Destination::new(site, measure.group, target);
-                self.runtime.spawn(open_new_connections(destination, timeline, vip_timeline));
+                self.spawn(move |is_stopped| {
+                    open_new_connections(destination, &timeline, vip_timeline, is_stopped)
+                });
             }
             Probe::Pool(target) => {
                 let servers = if target == Target::Service { site.active_backends() } else { 1 };
@@ -128,16 +125,33 @@ impl Clients {
                         has_keepalive: site.has_keepalive,
                         timeline: self.add_timeline(measure, MAX_SILENCE),
                     };
-                    self.runtime.spawn(member.run());
+                    self.spawn(move |is_stopped| member.run(is_stopped));
                 }
             }
         }
+    }
+
+    fn spawn(&self, client: impl FnOnce(&AtomicBool) + Send + 'static) {
+        let is_stopped = self.is_stopped.clone();
+        self.host.spawn_thread("client", move || {
+            // A client that waits for the CPU would report an interruption.
+            set_realtime_priority();
+            client(&is_stopped);
+        });
     }
 
     fn add_timeline(&mut self, measure: Measure, max_silence: Duration) -> SharedTimeline {
         let timeline = Arc::new(Mutex::new(Timeline::new(max_silence)));
         self.timelines.entry(measure).or_default().push(timeline.clone());
         timeline
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        // Without this, the waiting connections of a pool end only after their patience.
+        let _ = abort_connections(&self.host);
     }
 }
 
@@ -148,52 +162,62 @@ impl Destination {
         Destination { address: SocketAddr::new(vip(group), port), accepts_error_page }
     }
 
-    fn accepts(self, response: &Response) -> bool {
-        self.accepts_error_page || response.status == Some(PAGE.status)
+    fn accepts(self, response: &Message) -> bool {
+        self.accepts_error_page || response.status() == 200
     }
 
-    async fn request_on_new_connection(self, source: IpAddr) -> Option<(Stream, Response)> {
-        let mut stream = connect_to(source, self.address).await.ok()?;
-        let response = send_request(&mut stream, &PAGE, None).await.ok()?;
-        Some((stream, response))
+    fn connect(self, source: IpAddr, patience: Duration) -> Option<Connection> {
+        Client::new(self.address).source(source).timeout(patience).connect().ok()
+    }
+
+    fn request_on_new_connection(self, source: IpAddr) -> Option<(Connection, Message)> {
+        let start = Instant::now();
+        let mut connection = self.connect(source, PATIENCE)?;
+        connection.socket().set_read_timeout(Some(PATIENCE.checked_sub(start.elapsed())?)).ok()?;
+        let response = Request::get(PAGE_PATH).send_on(&mut connection).ok()?;
+        Some((connection, response))
     }
 }
 
 impl PoolMember {
-    async fn run(self) {
-        let mut connection = Some(self.open_first_connection().await);
-        loop {
-            if let Some(stream) = connection {
-                self.send_requests(stream).await;
+    fn run(self, is_stopped: &AtomicBool) {
+        let mut connection = self.open_first_connection(is_stopped);
+        while !is_stopped.load(Ordering::Relaxed) {
+            if let Some(connection) = connection {
+                self.send_requests(connection, is_stopped);
             }
             record(&self.timeline, false);
-            sleep(POOL_PAUSE).await;
-            connection = connect_to(self.source, self.destination.address).await.ok();
+            sleep(POOL_PAUSE);
+            let is_running = !is_stopped.load(Ordering::Relaxed);
+            connection = is_running.then(|| self.destination.connect(self.source, POOL_PATIENCE)).flatten();
         }
     }
 
-    async fn open_first_connection(&self) -> Stream {
-        loop {
-            let result = timeout(PATIENCE, self.destination.request_on_new_connection(self.source)).await;
-            match result.ok().flatten() {
-                Some((stream, response))
-                    if self.first_backend.is_none() || self.first_backend == response.backend =>
-                {
-                    return stream;
-                }
-                Some((_, response)) if response.backend.is_some() => sleep(Duration::from_millis(10)).await,
-                _ => sleep(PROBE_INTERVAL).await,
+    fn open_first_connection(&self, is_stopped: &AtomicBool) -> Option<Connection> {
+        while !is_stopped.load(Ordering::Relaxed) {
+            let Some((connection, response)) = self.destination.request_on_new_connection(self.source) else {
+                sleep(PROBE_INTERVAL);
+                continue;
+            };
+            let backend = response.header(BACKEND_HEADER).and_then(|index| index.parse().ok());
+            if self.first_backend.is_none() || self.first_backend == backend {
+                return Some(connection);
             }
+            drop(connection);
+            sleep(if backend.is_some() { Duration::from_millis(10) } else { PROBE_INTERVAL });
         }
+        None
     }
 
     /// Sends requests until the connection ends.
-    async fn send_requests(&self, mut stream: Stream) {
-        SockRef::from(stream.get_ref()).set_keepalive(self.has_keepalive).unwrap();
-        loop {
-            let Ok(response) = send_request(&mut stream, &PAGE, None).await else { return };
+    fn send_requests(&self, mut connection: Connection, is_stopped: &AtomicBool) {
+        SockRef::from(connection.socket()).set_keepalive(self.has_keepalive).unwrap();
+        connection.socket().set_read_timeout(Some(POOL_PATIENCE)).unwrap();
+        while !is_stopped.load(Ordering::Relaxed)
+            && let Ok(response) = Request::get(PAGE_PATH).send_on(&mut connection)
+        {
             record(&self.timeline, self.destination.accepts(&response));
-            sleep(POOL_PAUSE).await;
+            sleep(POOL_PAUSE);
         }
     }
 }
@@ -211,32 +235,35 @@ fn record(timeline: &Mutex<Timeline>, is_served: bool) {
     timeline.lock().unwrap().record(Instant::now(), is_served);
 }
 
-async fn send_pings(vip: IpAddr, timeline: SharedTimeline) {
-    for number in 0..=u16::MAX {
-        let reply = tokio::task::spawn_blocking(move || ping(vip, number, 0, PROBE_INTERVAL));
-        let (reply, ()) = tokio::join!(reply, sleep(PROBE_INTERVAL));
-        if matches!(reply, Ok(Ok(_))) {
-            record(&timeline, true);
+fn send_pings(vip: IpAddr, timeline: &SharedTimeline, is_stopped: &AtomicBool) {
+    for number in (0..=u16::MAX).take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
+        let start = Instant::now();
+        let is_answered = ping(vip, number, 0, PROBE_INTERVAL).is_ok();
+        sleep(PROBE_INTERVAL.saturating_sub(start.elapsed()));
+        if is_answered {
+            record(timeline, true);
         }
     }
 }
 
 /// `vip_timeline` records only the responses, so that a late timeout does not count against the VIP.
-async fn open_new_connections(
+fn open_new_connections(
     destination: Destination,
-    timeline: SharedTimeline,
+    timeline: &SharedTimeline,
     vip_timeline: Option<SharedTimeline>,
+    is_stopped: &AtomicBool,
 ) {
-    for source in user_addresses().take(USERS).cycle() {
+    for source in user_addresses().take(USERS).cycle().take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
         let (timeline, vip_timeline) = (timeline.clone(), vip_timeline.clone());
-        tokio::spawn(async move {
-            let result = timeout(PATIENCE, destination.request_on_new_connection(source)).await;
-            let is_served = result.ok().flatten().is_some_and(|(_, response)| destination.accepts(&response));
+        // The new thread inherits the network namespace and the priority.
+        thread::spawn(move || {
+            let result = destination.request_on_new_connection(source);
+            let is_served = result.is_some_and(|(_, response)| destination.accepts(&response));
             record(&timeline, is_served);
             if let Some(vip_timeline) = vip_timeline.filter(|_| is_served) {
                 record(&vip_timeline, true);
             }
         });
-        sleep(PROBE_INTERVAL).await;
+        sleep(PROBE_INTERVAL);
     }
 }

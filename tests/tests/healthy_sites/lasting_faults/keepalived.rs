@@ -2,53 +2,40 @@
 //! for the layer 4 modes, because not every kernel has IPVS.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::net::UdpSocket;
 
-use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
+use anyhow::Result;
+use komainu_lab::Lab;
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_lab::{Lab, Process};
-use komainu_tests::keepalived::keepalived_command;
+use komainu_tests::haproxy::{self, DEBIAN_DEFAULTS};
+use komainu_tests::keepalived::{Instance, Pair, SCRIPTS_AS_ROOT};
 
 use super::network::{PROGRAM_PORT, healthy_site, vip};
 use super::site::{Machine, Site, group_name};
 use super::trial::Balancers;
 use crate::model::Mode;
 use crate::network::SERVICE_PORT;
-use crate::plain::haproxy::{self, DEBIAN_DEFAULTS, server_lines};
+use crate::plain::haproxy::{GLOBAL_SECTION, server_lines};
 
 const FIRST_ROUTER_ID: usize = 51;
 
-pub struct KeepalivedPair {
-    /// The processes are dropped before their network.
-    _processes: Vec<Process>,
-    /// The masters before any fault. After a split, the other node is a master too.
-    masters: Vec<Machine>,
-    lab: Lab,
-}
-
 /// Starts both nodes, and waits until every VIP is on its owner alone.
-pub fn start(lab: Lab, site: &Site) -> Result<KeepalivedPair> {
-    let mut processes = Vec::new();
-    for node in Machine::BALANCERS {
-        processes.push(haproxy::start_on(&lab, &node.name(), &haproxy_configuration(site)?)?);
-        processes.push(start_keepalived(&lab, site, node)?);
-    }
-    let masters: Vec<_> = site.groups.iter().map(|group| Machine::Balancer(group.owner)).collect();
-    wait_for("the VRRP masters", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        check_masters(&lab, &masters).map_err(|error| error.to_string())
+pub fn start(lab: Lab, site: &Site) -> Result<Pair> {
+    let pair = Pair::start(lab, (0..site.groups.len()).map(vip).collect(), |lab, node| {
+        Ok((
+            keepalived_configuration(lab, site, node),
+            haproxy::command(lab, node, &haproxy_configuration(site)?)?,
+        ))
     })?;
-    Ok(KeepalivedPair { _processes: processes, masters, lab })
+    for (group, master) in pair.owners(site)?.into_iter().enumerate() {
+        pair.wait_for_master(vip(group), &master.name())?;
+    }
+    Ok(pair)
 }
 
-impl Balancers for KeepalivedPair {
-    fn lab(&self) -> &Lab {
-        &self.lab
-    }
-
-    fn owners(&self, _: &Site) -> Result<Vec<Machine>> {
-        Ok(self.masters.clone())
+impl Balancers for Pair {
+    /// Returns the masters before any fault. After a split, the other node is a master too.
+    fn owners(&self, site: &Site) -> Result<Vec<Machine>> {
+        Ok(site.groups.iter().map(|group| Machine::Balancer(group.owner)).collect())
     }
 
     fn logs(&self) -> Vec<(String, String)> {
@@ -56,50 +43,28 @@ impl Balancers for KeepalivedPair {
     }
 }
 
-fn check_masters(lab: &Lab, masters: &[Machine]) -> Result<()> {
-    for (group, master) in masters.iter().enumerate() {
-        for node in Machine::BALANCERS {
-            let has_vip =
-                lab.host(&node.name()).run_in_namespace(|| UdpSocket::bind((vip(group), 0)).is_ok());
-            if has_vip != (node == *master) {
-                bail!("{} {} {}", node.name(), if has_vip { "has" } else { "lacks" }, vip(group));
-            }
-        }
-    }
-    Ok(())
-}
-
-fn start_keepalived(lab: &Lab, site: &Site, node: Machine) -> Result<Process> {
-    let host = lab.host(&node.name());
-    let dir = lab.dir().join(node.name());
-    fs::create_dir(&dir)?;
-    let interface = &host.interface_on_segment(SERVICE_SEGMENT).name;
-    fs::write(dir.join("keepalived.conf"), keepalived_configuration(site, node, interface)?)?;
-    let process = host.start_process("keepalived", keepalived_command(&dir), &dir.join("log"));
-    process.context("failed to run keepalived: install it with \"deploy/setup.sh chaos\"")
-}
-
 /// Most sites run their script every 2 s. A second failure confirms the first one.
-fn keepalived_configuration(site: &Site, node: Machine, interface: &str) -> Result<String> {
+fn keepalived_configuration(lab: &Lab, site: &Site, node: &str) -> String {
     let mut text = format!(
-        "global_defs {{\n  script_user root\n}}\nvrrp_script program {{\n  \
+        "{SCRIPTS_AS_ROOT}vrrp_script program {{\n  \
          script \"/bin/bash -c '</dev/tcp/127.0.0.1/{PROGRAM_PORT}'\"\n  interval 2\n  fall 2\n}}\n"
     );
     for (index, group) in site.groups.iter().enumerate() {
-        let priority = if node == Machine::Balancer(group.owner) { 101 } else { 100 };
-        writeln!(text, "vrrp_instance {} {{\n  interface {interface}", group_name(index))?;
-        writeln!(text, "  virtual_router_id {}\n  priority {priority}", FIRST_ROUTER_ID + index)?;
-        writeln!(text, "  virtual_ipaddress {{\n    {}\n  }}", vip(index))?;
-        if group.has_floating_ip {
-            writeln!(text, "  track_script {{\n    program\n  }}")?;
-        }
-        writeln!(text, "}}")?;
+        let instance = Instance {
+            name: &group_name(index),
+            interface: &lab.host(node).interface_on_segment(SERVICE_SEGMENT).name,
+            router_id: FIRST_ROUTER_ID + index,
+            priority: if node == Machine::Balancer(group.owner).name() { 101 } else { 100 },
+            addresses: &vip(index).to_string(),
+            lines: if group.has_floating_ip { "track_script {\nprogram\n}" } else { "" },
+        };
+        text += &instance.to_string();
     }
-    Ok(text)
+    text
 }
 
 fn haproxy_configuration(site: &Site) -> Result<String> {
-    let mut text = DEBIAN_DEFAULTS.to_owned();
+    let mut text = format!("{GLOBAL_SECTION}{DEBIAN_DEFAULTS}");
     for (index, group) in site.groups.iter().enumerate() {
         let Some(mode) = group.mode else { continue };
         let mode = if mode == Mode::Http { Mode::Http } else { Mode::Tcp };

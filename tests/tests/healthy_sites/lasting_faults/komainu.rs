@@ -38,10 +38,6 @@ pub fn start(lab: Lab, site: &Site, variant: Variant<'_>) -> Result<Cluster> {
 }
 
 impl Balancers for Cluster {
-    fn lab(&self) -> &Lab {
-        &self.lab
-    }
-
     fn owners(&self, site: &Site) -> Result<Vec<Machine>> {
         // A witness is in the majority even if the balancers have lost each other.
         let mut nodes = site.has_witness.then_some(Machine::Witness).into_iter().chain(Machine::BALANCERS);

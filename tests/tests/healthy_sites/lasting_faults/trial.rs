@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_lab::switch_filter::SwitchFilter;
-use komainu_lab::{Host, Lab};
-use komainu_tests::machine::Processes;
+use komainu_tests::faults::{self, Injector, Nodes};
+use komainu_tests::machine::kill_all_processes;
 
 use super::clients::Clients;
 use super::judge::Recoveries;
@@ -34,9 +33,7 @@ pub enum Product<'a> {
 }
 
 /// The running balancers of a site. Their own state prepares and explains a trial, but never judges it.
-pub trait Balancers {
-    fn lab(&self) -> &Lab;
-
+pub trait Balancers: Nodes {
     /// Returns the owner of each group.
     fn owners(&self, site: &Site) -> Result<Vec<Machine>>;
 
@@ -64,7 +61,7 @@ struct Trial<'a> {
     site: &'a Site,
     clients: Option<Clients>,
     servers: Servers,
-    switch: SwitchFilter,
+    injector: Injector,
     /// The owner of each group just before the last fault.
     owners: Vec<Machine>,
     balancers: Box<dyn Balancers>,
@@ -74,15 +71,15 @@ impl<'a> Trial<'a> {
     /// Builds the site, injects the earlier fault, and waits until all clients are served.
     fn start(site: &'a Site, product: Product<'_>) -> Result<Trial<'a>> {
         let lab = network::build(site)?;
-        let switch = SwitchFilter::attach(&lab)?;
+        let injector = Injector::with_switch_filter(&lab)?;
         let servers = Servers::start(&lab, site)?;
         let balancers: Box<dyn Balancers> = match product {
             Product::Komainu(variant) => Box::new(komainu::start(lab, site, variant)?),
             Product::Keepalived => Box::new(keepalived::start(lab, site)?),
         };
-        let mut trial = Trial { site, clients: None, servers, switch, owners: Vec::new(), balancers };
+        let mut trial = Trial { site, clients: None, servers, injector, owners: Vec::new(), balancers };
         if let Some(fault) = &site.earlier_fault {
-            trial.inject(&[fault])?;
+            trial.inject(fault)?;
             thread::sleep(EARLIER_FAULT_AGE);
         }
         let clients = Clients::start(trial.balancers.lab(), site)?;
@@ -102,8 +99,7 @@ impl<'a> Trial<'a> {
     fn measure(mut self, observation: &Observation) -> Result<Outcome> {
         let clients = self.clients.take().context("the clients have not started")?;
         let old_logs = self.balancers.logs();
-        let faults: Vec<&Fault> = self.site.faults().collect();
-        let start = self.inject(&faults)?;
+        let start = self.inject(&self.site.fault)?;
         let ms_since_fault = |time: Instant| time.saturating_duration_since(start).as_millis() as u64;
         let recoveries = loop {
             thread::sleep(POLL_INTERVAL);
@@ -122,33 +118,32 @@ impl<'a> Trial<'a> {
         Ok(Outcome { recoveries, log })
     }
 
-    /// Injects the last of `faults`, while the others stay. Returns the time at which the fault began.
-    fn inject(&mut self, faults: &[&Fault]) -> Result<Instant> {
-        let fault = *faults.last().context("no fault is given")?;
-        let powerless = if let Fault::PowerLoss(machines) = fault { machines.as_slice() } else { &[] };
-        let hosts: Vec<&Host> =
-            powerless.iter().map(|machine| self.balancers.lab().host(&machine.name())).collect();
-        let processes = Processes::find(&hosts)?;
-        self.switch.drop_frames(|from, to| faults.iter().any(|fault| separates(fault, from, to)))?;
+    /// Injects a fault, and returns the time at which it began.
+    fn inject(&mut self, fault: &Fault) -> Result<Instant> {
+        let names = |machines: &[Machine]| machines.iter().map(|machine| machine.name()).collect();
+        let shared = match fault {
+            Fault::PowerLoss(machines) => faults::Fault::PowerLoss(names(machines)),
+            Fault::CutOff(machines) => faults::Fault::cut_off(self.balancers.lab(), names(machines), &[]),
+            Fault::Split => faults::Fault::Separation(names(&Machine::BALANCERS), names(&Machine::BALANCERS)),
+            _ => return self.break_server(fault),
+        };
+        self.injector.start(&mut *self.balancers, &shared)
+    }
+
+    fn break_server(&mut self, fault: &Fault) -> Result<Instant> {
         let start = Instant::now();
-        processes.kill();
-        powerless.iter().for_each(|machine| self.servers.kill(*machine));
-        self.servers.inject(fault);
         if *fault == Fault::ProgramDies {
             let group = self.site.groups.iter().position(|group| group.has_floating_ip);
             self.servers.kill(self.owners[group.context("the site has no floating IP")?]);
         }
+        self.servers.inject(fault);
         Ok(start)
     }
 }
 
 impl Drop for Trial<'_> {
-    /// Kills the children of the daemons too, which would otherwise wait for their connections to close.
     fn drop(&mut self) {
-        let hosts: Vec<&Host> = self.balancers.lab().hosts().map(|(_, host)| host).collect();
-        if let Ok(processes) = Processes::find(&hosts) {
-            processes.kill();
-        }
+        kill_all_processes(self.balancers.lab());
     }
 }
 
@@ -157,15 +152,4 @@ fn check_warmed_up(clients: &Clients) -> Result<(), String> {
     let mut streaks = clients.served_since(now).into_iter();
     let cold = streaks.find(|(_, since)| since.is_none_or(|since| since + WARM_UP > now));
     cold.map_or(Ok(()), |(measure, _)| Err(format!("no steady service for {measure}")))
-}
-
-/// Returns whether `fault` drops the frames between two hosts of the lab.
-fn separates(fault: &Fault, from: &str, to: &str) -> bool {
-    let is_one_of = |machines: &[Machine], host: &str| machines.iter().any(|machine| machine.name() == host);
-    match fault {
-        Fault::PowerLoss(machines) => is_one_of(machines, from) || is_one_of(machines, to),
-        Fault::CutOff(machines) => is_one_of(machines, from) != is_one_of(machines, to),
-        Fault::Split => is_one_of(&Machine::BALANCERS, from) && is_one_of(&Machine::BALANCERS, to),
-        _ => false,
-    }
 }

@@ -1,7 +1,6 @@
 //! HAProxy with an ordinary configuration, and with its default timing of health checks.
 
 use std::fmt::Write as _;
-use std::process::Command;
 
 use anyhow::Result;
 use komainu_lab::{Lab, Process};
@@ -15,24 +14,12 @@ const DEFAULT_HTTP_TIMEOUT_MS: u64 = 60_000;
 /// Komainu's default for `tcp_idle_ms`.
 const DEFAULT_TCP_IDLE_MS: u64 = 7_440_000;
 
-/// The timeouts of the file in Debian's package. HAProxy itself has no default timeouts.
-pub const DEBIAN_DEFAULTS: &str =
-    "defaults\n  timeout connect 5s\n  timeout client 50s\n  timeout server 50s\n  balance roundrobin\n";
 /// One failure marks a backend down until it has passed its first check, so the first checks run at once.
-const GLOBAL_SECTION: &str = "global\n  maxconn 2000\n  max-spread-checks 10ms\n";
+pub const GLOBAL_SECTION: &str = "global\n  max-spread-checks 10ms\n";
 
 /// Starts HAProxy on the balancer. `text` continues the section `global`.
 pub fn start(lab: &Lab, text: &str) -> Result<Process> {
-    start_on(lab, BALANCER_HOST, text)
-}
-
-/// Like [`start`], but on any host.
-pub fn start_on(lab: &Lab, host: &str, text: &str) -> Result<Process> {
-    let path = lab.dir().join(format!("haproxy-{host}.cfg"));
-    std::fs::write(&path, format!("{GLOBAL_SECTION}{text}"))?;
-    let mut command = Command::new("haproxy");
-    command.arg("-db").arg("-f").arg(path);
-    Ok(lab.host(host).start_process("haproxy", command, &lab.dir().join("haproxy.log"))?)
+    komainu_tests::haproxy::start(lab, BALANCER_HOST, &format!("{GLOBAL_SECTION}{text}"))
 }
 
 /// Returns the proxy for a site in mode `http` or `tcp`.

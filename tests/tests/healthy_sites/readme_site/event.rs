@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use komainu_lab::Lab;
-use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::faults::power;
 use nix::sys::signal::Signal;
 
 use super::nginx::Nginx;
@@ -101,7 +101,7 @@ impl Event {
                 nginx.signal(Signal::SIGCONT)
             }
             Event::Killed => nginx.signal(Signal::SIGKILL),
-            Event::PowerLoss => Ok(lab.block_switch_port(&backend_host(0), SERVICE_SEGMENT)?),
+            Event::PowerLoss => power::switch_off(lab, &[&backend_host(0)]).map(drop),
             Event::Frozen => nginx.signal(Signal::SIGSTOP),
         }
     }

@@ -3,12 +3,13 @@
 use std::fmt::{self, Write as _};
 
 use anyhow::Result;
+use komainu_tests::haproxy::DEBIAN_DEFAULTS;
 
 use super::BACKENDS;
 use crate::komainu::{PERSISTENCE_MS, check_toml};
 use crate::model::{HealthCheck, Mode, Site, Stickiness};
 use crate::network::{SNAT_ADDRESS, VIP, backend_address, backend_host};
-use crate::plain::haproxy::{DEBIAN_DEFAULTS, server_lines, stickiness_lines};
+use crate::plain::haproxy::{server_lines, stickiness_lines};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Service {

@@ -14,7 +14,7 @@ use rustls::ClientConfig;
 use super::channel::{Channel, Http2Connection, PageRequest};
 use super::ledger::{Cause, Kind, Ledger, Profile};
 use super::plan::Service;
-use super::servers::{CHUNK_INTERVAL, CHUNK_LEN, FAREWELL, LAST_CHUNK, WEBSOCKET_KEY, chunk, read_chunks};
+use super::servers::{CHUNK_INTERVAL, CHUNK_LEN, FAREWELL, LAST_CHUNK, chunk, read_chunks};
 use crate::model::Mode;
 use crate::network::{VIP, user_addresses};
 
@@ -221,9 +221,7 @@ impl LastingClient {
     }
 
     fn open_websocket(&self) -> Result<Connection, Cause> {
-        let request =
-            self.request().to_http1("GET").header("Connection: Upgrade").header("Upgrade: websocket");
-        let request = request.header(WEBSOCKET_KEY).header("Sec-WebSocket-Version: 13");
+        let request = self.request().to_http1("GET").websocket();
         let mut connection = self.client().connect()?;
         expect_status(&request.send_on(&mut connection)?, 101)?;
         Ok(connection)

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_lab::traffic::set_realtime_priority;
 use komainu_lab::{Host, Lab};
 use komainu_tests::kit::{Backend, Behaviour, Connection, Message, Reply};
 
@@ -29,10 +28,6 @@ pub const FAREWELL: &str = "bye";
 const LONG_POLL_TIME: Duration = Duration::from_secs(8);
 const PUSH_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_START_TIME: Duration = Duration::from_secs(6);
-/// The key is the example of RFC 6455, section 1.3.
-pub const WEBSOCKET_KEY: &str = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
-const WEBSOCKET_HEAD: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-                              Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 const DOWNLOAD_HEAD: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
 
 /// The server of each service on each machine.
@@ -69,8 +64,11 @@ impl Servers {
             balancers: balancers.collect(),
             check_fault: Mutex::default(),
         };
-        let small_sites =
-            listen(&hosts[SMALL_SITES_MACHINE], SMALL_SITES_PORT, Behaviour::always(Reply::ok("small")))?;
+        let small_sites = Backend::start_with_priority(
+            &hosts[SMALL_SITES_MACHINE],
+            SMALL_SITES_PORT,
+            Behaviour::always(Reply::ok("small")),
+        )?;
         Ok(Servers { hosts, site: Arc::new(site), running: BTreeMap::new(), _small_sites: small_sites })
     }
 
@@ -80,7 +78,7 @@ impl Servers {
         let application =
             Application { site: self.site.clone(), service, machine, release, started: Instant::now() };
         let behaviour = Behaviour::tcp(move |connection| application.serve(connection));
-        let backend = listen(&self.hosts[machine], service.backend_port(), behaviour)?;
+        let backend = Backend::start_with_priority(&self.hosts[machine], service.backend_port(), behaviour)?;
         self.running.insert((service.index, machine), backend);
         Ok(())
     }
@@ -97,14 +95,6 @@ impl Servers {
     pub fn machine_with_broken_check(&self) -> Option<usize> {
         self.site.check_fault.lock().unwrap().map(|(machine, _)| machine)
     }
-}
-
-fn listen(host: &Host, port: u16, behaviour: Behaviour) -> io::Result<Backend> {
-    host.run_in_namespace(|| {
-        // The server's threads inherit the priority, so a busy machine does not make a healthy server fail its checks.
-        set_realtime_priority();
-        Backend::start((Ipv4Addr::UNSPECIFIED, port).into(), behaviour)
-    })
 }
 
 pub fn chunk() -> String {
@@ -230,7 +220,7 @@ impl Application {
         user: usize,
         route: Route,
     ) -> io::Result<bool> {
-        connection.send(WEBSOCKET_HEAD)?;
+        Reply::websocket().send(connection)?;
         loop {
             connection.next_line()?;
             self.site.ledger.record_arrival(client.id, user, route);
@@ -239,7 +229,7 @@ impl Application {
     }
 
     fn push_messages(&self, connection: &mut Connection, client: Profile) -> io::Result<bool> {
-        connection.send(WEBSOCKET_HEAD)?;
+        Reply::websocket().send(connection)?;
         while self.wait_unless_leaving(client, PUSH_INTERVAL) {
             connection.send("news\n")?;
         }

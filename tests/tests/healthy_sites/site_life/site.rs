@@ -5,16 +5,16 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use komainu_lab::Host;
 use komainu_lab::cluster::{
     CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, Cluster, find_binary_under_test, wait_for,
 };
-use komainu_lab::switch_filter::SwitchFilter;
+use komainu_tests::faults::Injector;
 use komainu_tests::kit::tls;
-use komainu_tests::machine::Processes;
+use komainu_tests::machine::kill_all_processes;
 use komainu_tests::node_setup::set_up_nodes;
 use komainu_tests::pki::CertificateAuthority;
 
@@ -47,7 +47,7 @@ pub struct Site {
     /// When the latest drain ended, by the indexes of the service and the machine.
     pub drained_at: BTreeMap<(usize, usize), Duration>,
     pub authority: CertificateAuthority,
-    pub switch: SwitchFilter,
+    pub injector: Injector,
     /// The measure and the description of each fault that an action has found.
     misses: Mutex<Vec<(&'static str, String)>>,
     /// The events of the life, with their times. It is a file, so that it can be followed while the life goes on.
@@ -74,7 +74,7 @@ impl Site {
             verdicts: Vec::new(),
             drained_at: BTreeMap::new(),
             authority: CertificateAuthority::new("site authority"),
-            switch: SwitchFilter::attach(&lab)?,
+            injector: Injector::with_switch_filter(&lab)?,
             misses: Mutex::default(),
             journal: File::create(lab.dir().join(JOURNAL_FILE))?,
             cluster: Cluster::new(lab, find_binary_under_test()?)?,
@@ -101,6 +101,11 @@ impl Site {
 
     pub fn now(&self) -> Duration {
         self.ledger.now()
+    }
+
+    /// Converts a recent instant to the time of the ledger.
+    pub fn time_of(&self, instant: Instant) -> Duration {
+        self.now().saturating_sub(instant.elapsed())
     }
 
     pub fn client_host(&self) -> &Host {
@@ -189,12 +194,8 @@ impl Site {
 }
 
 impl Drop for Site {
-    /// Kills the children of the daemons too, which would otherwise wait for their connections to close.
     fn drop(&mut self) {
         self.ledger.close();
-        let hosts: Vec<&Host> = self.cluster.lab.hosts().map(|(_, host)| host).collect();
-        if let Ok(processes) = Processes::find(&hosts) {
-            processes.kill();
-        }
+        kill_all_processes(&self.cluster.lab);
     }
 }

@@ -6,6 +6,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr, dual_stack_link};
 use komainu_lab::{Lab, standard};
+use komainu_tests::faults::power;
 use komainu_tests::{TestBed, TestCpuDemand, vip};
 
 use super::client::{Action, Clients};
@@ -106,16 +107,12 @@ impl Site {
         self.servers[..VICTIMS.len()].iter_mut().for_each(FaultyServer::restart);
     }
 
-    /// Makes the victims' hosts silent, or lets them answer again.
     pub fn set_victims_powered(&self, is_powered: bool) {
         let lab = &self.bed.cluster.lab;
-        for (host, segment) in VICTIMS {
-            if is_powered {
-                lab.unblock_switch_port(host, segment)
-            } else {
-                lab.block_switch_port(host, segment)
-            }
-            .unwrap();
+        let hosts = VICTIMS.map(|(host, _)| host);
+        match is_powered {
+            true => hosts.into_iter().for_each(|host| power::switch_on(lab, host).unwrap()),
+            false => _ = power::switch_off(lab, &hosts).unwrap(),
         }
     }
 

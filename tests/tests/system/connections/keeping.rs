@@ -8,7 +8,7 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
-use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::faults::power;
 use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, topology_with_backends, vip};
 
@@ -94,7 +94,7 @@ fn assert_only_open_sessions_are_served(bed: &TestBed, sessions: &[(SocketAddr, 
 }
 
 fn assert_power_loss_ends_sessions(bed: &TestBed, sessions: &[(SocketAddr, TcpStream)]) {
-    bed.cluster.lab.block_switch_port("be1", SERVICE_SEGMENT).unwrap();
+    power::switch_off(&bed.cluster.lab, &["be1"]).unwrap();
     for (address, stream) in sessions {
         let error = exchange(stream).unwrap_err();
         assert!(!is_timeout(&error), "the session at {address} still waits");

@@ -10,6 +10,7 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{RouteSpec, StandardTopology, addr};
+use komainu_tests::faults::{boot, cut_power};
 use komainu_tests::kit::Client;
 use komainu_tests::{
     GROUP_NAME, TestBed, TestCpuDemand, configured_data_path, vip, with_tolerant_health_checks,
@@ -165,13 +166,13 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
 
     let owner = bed.wait_for_owner();
     wait_for_flow_sync(&bed, &owner);
-    bed.cluster.kill_daemon_and_monitor(&owner);
+    cut_power(&mut bed.cluster, &owner).unwrap();
     let standby = bed.wait_for_owner_other_than(&owner);
     assert_no_client_moves(&bed, &second, "the owner lost power");
 
     // No client has an open connection, so the persistence entries themselves must be synchronised
     // to the restarted balancer.
-    bed.cluster.start(&owner).unwrap();
+    boot(&mut bed.cluster, &owner).unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Wait until the standby has received all flows, because the `switchover` command waits only a
     // few seconds for flow synchronisation.

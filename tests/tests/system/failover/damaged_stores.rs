@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_tests::chaos::store::{corrupt_log, quarantined_stores, truncate_log};
+use komainu_tests::faults::boot;
+use komainu_tests::faults::store::{corrupt_log, quarantined_stores, truncate_log};
 use komainu_tests::{TestBed, TestCpuDemand};
 
 use crate::pair::fixture::{administrator, cut_power, force_standalone_mode, wait_for_state};
@@ -35,7 +36,7 @@ fn wait_for_latest_state(bed: &TestBed) {
 fn start_with_damaged_stores(bed: &mut TestBed, nodes: &[&str]) {
     let count = |bed: &TestBed, node: &str| quarantined_stores(&bed.cluster, node).unwrap().len();
     let counts_before: Vec<usize> = nodes.iter().map(|node| count(bed, node)).collect();
-    nodes.iter().for_each(|node| bed.cluster.start(node).unwrap());
+    nodes.iter().for_each(|node| boot(&mut bed.cluster, node).unwrap());
     for (node, before) in nodes.iter().zip(counts_before) {
         bed.cluster.wait_for_status(node, "the node to start", CLUSTER_STATE_WAIT_TIMEOUT, |_| true).unwrap();
         assert_eq!(count(bed, node), before + 1, "{node} should have moved its store aside");
@@ -56,7 +57,7 @@ fn nodes_with_damaged_stores_wait_for_the_node_with_the_intact_store() {
     });
     assert!(leader.is_err(), "the nodes with damaged stores formed a cluster, led by node {leader:?}");
 
-    bed.cluster.start("lb2").unwrap();
+    boot(&mut bed.cluster, "lb2").unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_latest_state(&bed);
 }

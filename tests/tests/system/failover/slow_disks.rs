@@ -1,10 +1,10 @@
 //! Failover with slow disks.
 
-use std::fs;
 use std::time::Duration;
 
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::chaos::preload::{FSYNC_DELAY_FILE, PreloadLibrary};
+use komainu_tests::faults::disk::set_fsync_delay;
+use komainu_tests::faults::preload::PreloadLibrary;
 use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 
 /// The delay added to each `fsync`. The leader repeats its proposal after one second. A Raft log
@@ -23,10 +23,7 @@ fn dead_owner_is_replaced_while_every_disk_is_slow() {
     bed.cluster.set_env("LD_PRELOAD", &library.display().to_string());
     let owner = bed.form_cluster(standard_web_cluster_config);
     let stream = bed.start_udp_stream();
-    for node in bed.cluster.node_names() {
-        fs::write(bed.cluster.data_dir_path(&node).join(FSYNC_DELAY_FILE), FSYNC_DELAY_MS.to_string())
-            .unwrap();
-    }
+    set_fsync_delay(&bed.cluster, &bed.cluster.node_names(), Some(FSYNC_DELAY_MS)).unwrap();
     let killed = bed.cluster.kill_daemon_and_monitor(&owner);
     assert!(stream.wait_for_replies(300, RECOVERY_TIMEOUT), "{:?}", stream.report());
     println!("served after {:?}", stream.stop().longest_packet_loss_after(killed));

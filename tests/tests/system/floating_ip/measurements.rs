@@ -10,6 +10,7 @@ use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
+use komainu_tests::faults;
 use komainu_tests::{TestCpuDemand, TestRunPermit, VIP_PROBE_INTERVAL, configured_data_path, vip};
 use nix::sys::signal::Signal;
 
@@ -104,8 +105,10 @@ fn keepalived_split_brain_time(fault: Fault) -> Duration {
     let monitor = start_vip_monitor(pair.lab());
     match fault {
         // keepalived's parent process would restart a VRRP process that was killed alone.
-        Fault::Killed | Fault::KilledWithMonitor => _ = pair.kill(&master),
-        Fault::Paused => pair.pause(&master),
+        Fault::Killed | Fault::KilledWithMonitor => {
+            _ = faults::Fault::Crash(master.clone()).inject(pair.nodes()).unwrap()
+        }
+        Fault::Paused => _ = faults::Fault::Freeze(master.clone()).inject(pair.nodes()).unwrap(),
         Fault::Partitioned => partition_from_peers(pair.lab(), &master),
     }
     measure_split_brain_time(monitor, &master)

@@ -11,12 +11,15 @@ use komainu_lab::Process;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::standard::HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
-use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
+use komainu_tests::data_path_faults::OpenLink;
+use komainu_tests::faults::{Fault, Nodes, cut_power, power};
+use komainu_tests::iproute::ip_batch;
+use komainu_tests::{GROUP_NAME, PEER_EXITED_LOG_MESSAGE, TestBed, TestCpuDemand, vip};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCER_NAMES, apply_vip_group_config, switch_over, unstarted_test_bed_without_backends,
-    wait_for_address_holder, wait_for_http, wait_until_healthy,
+    BALANCER_NAMES, apply_vip_group_config, start_with_local_delivery, switch_over,
+    unstarted_test_bed_without_backends, vips, wait_for_address_holder, wait_for_http, wait_until_healthy,
 };
 use super::programs::{WILDCARD_ADDRESSES, start_nginx};
 use crate::readiness::fixture::{LONG_LEASE_TIMING_TOML, write_script};
@@ -88,13 +91,10 @@ fn owner_of_a_pair_keeps_its_routes_and_runs_no_hook_when_the_standby_restarts()
     }
     let (hooks, owner) = start_with_hooks(&mut bed);
     let standby = bed.other_balancer(&owner);
-    for loses_power in [false, true] {
-        match loses_power {
-            true => _ = bed.cluster.kill_daemon_and_monitor(&standby),
-            false => assert!(bed.cluster.terminate(&standby, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success()),
-        }
+    for fault in [Fault::CleanStop(standby.clone()), Fault::power_loss(&standby)] {
+        fault.inject(&mut bed.cluster).unwrap();
         wait_for_status(&bed, &owner, "standalone mode", |s| s.cluster.solo && has_lease(s));
-        bed.cluster.start(&standby).unwrap();
+        fault.repair(&mut bed.cluster).unwrap();
         wait_for_status(&bed, &owner, "the standby to rejoin", |s| !s.cluster.solo);
         bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
@@ -275,4 +275,24 @@ fn timing_changes_with_a_rolling_restart_while_the_vip_is_served() {
     BALANCER_NAMES.iter().for_each(|node| hooks.expect_agreement_with_ownership(&bed, node).unwrap());
     assert_eq!(hooks.runs(&bed, &first), ["gain acquired", "loss stop"]);
     assert_eq!(hooks.runs(&bed, &second), ["gain acquired"]);
+}
+
+#[test]
+fn owner_that_loses_power_sends_no_death_notice_and_boots_without_its_vips_and_programs() {
+    let mut bed = unstarted_test_bed_without_backends(TestCpuDemand::Shared);
+    let owner = start_with_local_delivery(&mut bed);
+    wait_for_address_holder(&bed, Some(&owner), &vips());
+    let program = OpenLink::of_ebpf_program(bed.host(&owner));
+
+    cut_power(&mut bed.cluster, &owner).unwrap();
+    let successor = bed.wait_for_owner_other_than(&owner);
+    bed.cluster.clear_kernel_state(&owner).unwrap();
+    power::switch_on(&bed.cluster.lab, &owner).unwrap();
+
+    wait_for_address_holder(&bed, Some(&successor), &vips());
+    assert!(!program.is_some_and(|program| program.is_attached()));
+    let routes = bed.host(&owner).run_in_namespace(|| ip_batch(&[], "route show table all\nrule show\n"));
+    assert!(!routes.contains(&vip(0).to_string()) && !routes.contains("proto 10"), "{routes}");
+    assert!(!bed.cluster.admin_socket_path(&owner).exists());
+    assert!(!bed.cluster.node_log(&successor).contains(PEER_EXITED_LOG_MESSAGE));
 }

@@ -15,10 +15,11 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, ClusterConfigB
 use komainu_lab::mac_string;
 use komainu_lab::standard::{BACKEND_HTTP_PORT, HTTP_PORT, standard_service, web_group};
 use komainu_lab::topology::{
-    CLUSTER_SEGMENT, HostSpec, INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr, dual_stack_link,
+    HostSpec, INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr, dual_stack_link,
 };
 use komainu_lab::traffic::http::{RequestLoop, get};
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::faults::cut_power;
 use komainu_tests::iproute::ip_batch;
 use komainu_tests::{
     RESPONSE_TIMEOUT, TestBed, TestCpuDemand, http_address, vip, with_tolerant_health_checks,
@@ -246,18 +247,16 @@ fn move_site(placement: Placement) {
     assert!(!confirmed.stderr.contains("still answers"), "{confirmed:?}");
     users.assert_step("the final move", 1, Some(true));
     drop(users);
-    assert!(gap_after_power_loss(&bed, vip(0)) < Duration::from_millis(500));
+    assert!(gap_after_power_loss(&mut bed, vip(0)) < Duration::from_millis(500));
 }
 
 /// Returns the longest time without a new connection to the plain HTTP port.
-fn gap_after_power_loss(bed: &TestBed, vip: IpAddr) -> Duration {
+fn gap_after_power_loss(bed: &mut TestBed, vip: IpAddr) -> Duration {
     let at = SocketAddr::new(vip, HTTP_PORT);
     let owner = bed.cluster.status("wit").unwrap().groups[0].owner.clone().unwrap();
     let requests = RequestLoop::start(bed.client(), at, Duration::from_millis(10), Duration::from_millis(50));
     sleep(Duration::from_secs(1));
-    for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-        bed.cluster.lab.unplug_cable(&owner, segment).unwrap();
-    }
+    cut_power(&mut bed.cluster, &owner).unwrap();
     sleep(ONE_ROUND);
     let served = bed.client().run_in_namespace(|| get(at, "/", RESPONSE_TIMEOUT)).unwrap();
     assert_eq!(served.status, 200);

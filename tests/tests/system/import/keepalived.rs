@@ -6,15 +6,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use komainu_lab::Process;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::RequestLoop;
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::keepalived::{Instance, Keepalived, SCRIPTS_AS_ROOT};
 use komainu_tests::vip_probe::VipProbe;
-use komainu_tests::{TestBed, TestCpuDemand, vip};
-use nix::sys::signal::Signal;
+use komainu_tests::{TestBed, TestCpuDemand, haproxy, vip};
 use serde_json::Value;
 
 use super::{apply, configuration, difference_codes, try_import};
@@ -43,7 +42,8 @@ fn same_node_owns_the_vip_as_under_keepalived_or_the_report_says_otherwise() {
     ] {
         let script =
             format!("script \"/usr/bin/curl -sf -o /dev/null http://127.0.0.1:{PROGRAM_PORT}/\"\n{weight}");
-        let report = write_and_import(&bed, &script, instance_lines, &[]);
+        let mut keepalived = configure_keepalived(&bed, &script, instance_lines);
+        let report = import_files(&keepalived, &[]);
         assert!(!configuration(&report).contains("\"script\""), "{}", configuration(&report));
         let mut observe = || {
             let after_start = settled_holder(&bed);
@@ -53,11 +53,11 @@ fn same_node_owns_the_vip_as_under_keepalived_or_the_report_says_otherwise() {
             [after_start, after_failure, settled_holder(&bed)]
         };
         // The node with the higher priority starts first, so that `nopreempt` has one outcome.
-        let first = start_keepalived(&bed, "lb2");
+        keepalived[1].start().unwrap();
         wait_for_holders(&bed, &["lb2"]);
-        let keepalived = [start_keepalived(&bed, "lb1"), first];
+        keepalived[0].start().unwrap();
         let original = observe();
-        keepalived.iter().for_each(stop);
+        stop_both(&mut keepalived);
         apply(&bed, configuration(&report));
         let imported = observe();
         apply(&bed, "group = []");
@@ -84,25 +84,20 @@ fn pair_is_cut_over_and_rolled_back_under_traffic() {
          listen site\n bind :80\n server a {backend} check\n\
          listen legacy\n bind :81\n http-request deny if {{ path_reg ^/a+b }}\n server a {backend}\n"
     );
-    fs::write(&haproxy_file, text).unwrap();
+    fs::write(&haproxy_file, &text).unwrap();
     let haproxy_file = haproxy_file.to_str().unwrap();
-    let _haproxy = BALANCERS.map(|(node, _)| {
-        let mut command = Command::new("haproxy");
-        command.args(["-db", "-n", "1000", "-f", haproxy_file]);
-        bed.host(node)
-            .start_process("haproxy", command, &bed.cluster.lab.dir().join(format!("{node}-haproxy.log")))
-            .unwrap()
-    });
+    let _haproxy = BALANCERS.map(|(node, _)| haproxy::start(&bed.cluster.lab, node, &text).unwrap());
     let script = "script \"/usr/bin/pidof haproxy\"\nweight -60";
-    let report = write_and_import(&bed, script, "", &[haproxy_file]);
+    let mut keepalived = configure_keepalived(&bed, script, "");
+    let report = import_files(&keepalived, &[haproxy_file]);
     assert_eq!(report["blocked"], true);
-    let keepalived = BALANCERS.map(|(node, _)| start_keepalived(&bed, node));
+    start_both(&mut keepalived);
     assert_eq!(settled_holder(&bed), "lb2");
 
     bed.start_nodes();
     let production = configuration(&report);
     let options = [haproxy_file, "--spare", &format!("{}={SPARE_VIP}", vip(0))];
-    let rehearsal = write_and_import(&bed, script, "", &options);
+    let rehearsal = import_files(&keepalived, &options);
     let spare = configuration(&rehearsal);
     apply(&bed, spare);
     let wait_for_both_ports = |address| {
@@ -131,15 +126,14 @@ fn pair_is_cut_over_and_rolled_back_under_traffic() {
         assert!(imported.max(blocked) < MAX_GAP);
     };
     measure("cut-over", &mut || {
-        keepalived.iter().for_each(stop);
+        stop_both(&mut keepalived);
         apply(&bed, production);
     });
-    let mut restarted = Vec::new();
     measure("rollback", &mut || {
         apply(&bed, spare);
-        restarted.extend(BALANCERS.map(|(node, _)| start_keepalived(&bed, node)));
+        start_both(&mut keepalived);
     });
-    restarted.iter().for_each(stop);
+    stop_both(&mut keepalived);
 }
 
 fn start_bed(machine: TestCpuDemand) -> TestBed {
@@ -149,33 +143,35 @@ fn start_bed(machine: TestCpuDemand) -> TestBed {
     bed
 }
 
-/// Writes the keepalived file of each balancer, and imports both together with `other_files`.
-fn write_and_import(bed: &TestBed, script_lines: &str, instance_lines: &str, other_files: &[&str]) -> Value {
-    let arguments = BALANCERS.map(|(node, priority)| {
-        let (interface, vip) = (&bed.host(node).interface_on_segment(SERVICE_SEGMENT).name, vip(0));
+fn configure_keepalived(bed: &TestBed, script_lines: &str, instance_lines: &str) -> [Keepalived; 2] {
+    BALANCERS.map(|(node, priority)| {
+        let instance = Instance {
+            name: "web",
+            interface: &bed.host(node).interface_on_segment(SERVICE_SEGMENT).name,
+            router_id: 51,
+            priority,
+            addresses: &format!("{}/24", vip(0)),
+            lines: &format!("{instance_lines}\ntrack_script {{\nprogram\n}}"),
+        };
         let text = format!(
-            "global_defs {{\nscript_user root\n}}\nvrrp_script program {{\ninterval 1\nfall 2\n{script_lines}\n}}\n\
-             vrrp_instance web {{\nstate BACKUP\ninterface {interface}\nvirtual_router_id 51\npriority {priority}\n\
-             {instance_lines}\nvirtual_ipaddress {{\n{vip}/24\n}}\ntrack_script {{\nprogram\n}}\n}}\n"
+            "{SCRIPTS_AS_ROOT}vrrp_script program {{\ninterval 1\nfall 2\n{script_lines}\n}}\n{instance}"
         );
-        let path = bed.cluster.lab.dir().join(format!("{node}-keepalived.conf"));
-        fs::write(&path, text).unwrap();
-        format!("{node}={}", path.display())
-    });
-    try_import(&[&[arguments[0].as_str(), arguments[1].as_str()], other_files].concat()).unwrap()
+        Keepalived::configure(&bed.cluster.lab, node, &text).unwrap()
+    })
 }
 
-fn start_keepalived(bed: &TestBed, node: &str) -> Process {
-    let file = |suffix: &str| bed.cluster.lab.dir().join(format!("{node}-keepalived.{suffix}"));
-    let mut command = Command::new("keepalived");
-    command.args(["--dont-fork", "--log-console", "--vrrp", "--use-file"]).arg(file("conf"));
-    command.arg("--pid").arg(file("pid")).arg("--vrrp_pid").arg(file("vrrp-pid"));
-    bed.host(node).start_process("keepalived", command, &file("log")).unwrap()
+/// Imports the keepalived file of each balancer, together with `other_files`.
+fn import_files(keepalived: &[Keepalived; 2], other_files: &[&str]) -> Value {
+    let arguments = [0, 1].map(|n| format!("{}={}", BALANCERS[n].0, keepalived[n].config_path().display()));
+    try_import(&[&arguments.each_ref().map(String::as_str), other_files].concat()).unwrap()
 }
 
-fn stop(keepalived: &Process) {
-    keepalived.signal(Signal::SIGTERM);
-    keepalived.wait(CLUSTER_STATE_WAIT_TIMEOUT).expect("keepalived did not exit");
+fn start_both(keepalived: &mut [Keepalived; 2]) {
+    keepalived.iter_mut().for_each(|node| node.start().unwrap());
+}
+
+fn stop_both(keepalived: &mut [Keepalived; 2]) {
+    keepalived.iter_mut().for_each(|node| node.stop().unwrap());
 }
 
 /// Returns the balancers on which `ip address` shows the VIP.

@@ -10,16 +10,15 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Sta
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::get;
+use komainu_tests::faults::{boot, cut_power};
 use komainu_tests::fixtures::setup::run_setup;
-use komainu_tests::http_service::{CA_FILE, https_service, issue_pem_bundle, proxy_pids};
+use komainu_tests::http_service::{CA_FILE, https_service, issue_pem_bundle};
 use komainu_tests::https::{HttpsConnection, RequestRepeater, tls_config_with_ca};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::vip_probe::VipProbe;
 use komainu_tests::{
     GROUP_NAME, RELAXED_TIMING_TOML, TestBed, TestCpuDemand, vip, with_tolerant_health_checks,
 };
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::Value;
 
 const HOST_NAME: &str = "www.example.test";
@@ -202,23 +201,14 @@ impl Site {
         .unwrap()
     }
 
-    /// Kills a node's daemon and its proxy, which would otherwise keep its connections.
-    pub fn cut_power(&mut self, host: &str) {
-        let proxies = proxy_pids(&self.bed, host);
-        self.bed.cluster.kill_daemon_and_monitor(host);
-        for pid in proxies {
-            // A process without connections may already have exited.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
-    }
-
     /// Checks that the standby serves after a power loss of the owner, and starts the owner again.
     pub fn cut_power_of_owner(&mut self) {
         let owner = self.owner();
-        self.cut_power(&owner);
+        cut_power(&mut self.bed.cluster, &owner).unwrap();
         assert_ne!(self.owner(), owner);
         self.vip_probe().wait_until_served();
-        self.start(&owner);
+        boot(&mut self.bed.cluster, &owner).unwrap();
+        self.wait_until_whole();
     }
 
     /// Returns an HTTPS connection that has completed one request.

@@ -10,6 +10,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_tests::TestCpuDemand;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
+use komainu_tests::faults::Fault;
 use komainu_tests::nftables::load_nftables_rules;
 
 use super::cloud::SimulatedCloud;
@@ -59,11 +60,12 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
         let fault = ["restart", "pause", "split", "death"][random.random_below(4) as usize];
         let duration = Duration::from_millis(200 + random.random_below(2000));
         match fault {
-            "restart" => pair.stop_node(&master).unwrap(),
+            "restart" => pair.nodes().stop_daemon(&master).unwrap(),
             "pause" => {
-                pair.pause(&master);
+                let freeze = Fault::Freeze(master);
+                freeze.inject(pair.nodes()).unwrap();
                 std::thread::sleep(duration);
-                pair.resume(&master);
+                freeze.repair(pair.nodes()).unwrap();
             }
             "split" => {
                 let nft = |rule: &str| {
@@ -75,7 +77,7 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
                 std::thread::sleep(duration);
                 nft("delete table ip split");
             }
-            _ => _ = pair.kill(&master),
+            _ => _ = Fault::Crash(master).inject(pair.nodes()).unwrap(),
         }
         // `wait_until_healthy` restarts any keepalived process that has exited.
         pair.wait_until_healthy().unwrap();

@@ -2,11 +2,11 @@
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::CLUSTER_SEGMENT;
+use komainu_tests::faults::disk::SmallDisk;
 use komainu_tests::{GROUP_NAME, TestBed, standard_web_cluster_config};
 
 use super::fixture::unstarted_pair;
 use super::partition_balancers;
-use crate::cluster::SmallDisk;
 
 /// Waits until `node` is the leader and holds the group's lease, and checks that it keeps serving
 /// for longer than a lease of an earlier term could last.

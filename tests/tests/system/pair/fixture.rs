@@ -3,6 +3,7 @@
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::chaos::administrator::Administrator;
+use komainu_tests::faults::Fault;
 use komainu_tests::{TestBed, TestCpuDemand, standard_web_cluster_config};
 
 use super::{heal_partition, partition_balancers, wait_for_standalone_mode};
@@ -55,11 +56,9 @@ pub fn reunite_pair(bed: &TestBed) {
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
-/// Stops every running node without a notification to the others.
+/// Cuts the power of all nodes at once.
 pub fn cut_power(bed: &mut TestBed) {
-    for node in bed.cluster.running_nodes() {
-        bed.cluster.kill_daemon_and_monitor(&node);
-    }
+    Fault::PowerLoss(bed.cluster.node_names()).inject(&mut bed.cluster).unwrap();
 }
 
 /// Waits until every running node lists the services, users and certificates in `present`, and none

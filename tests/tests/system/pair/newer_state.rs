@@ -4,7 +4,8 @@
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status};
 use komainu_lab::standard::HTTP_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
-use komainu_tests::chaos::store::{revert_to_snapshot, take_snapshot};
+use komainu_tests::faults::boot;
+use komainu_tests::faults::store::{revert_to_snapshot, take_snapshot};
 use komainu_tests::nftables::load_nftables_rules;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, standard_web_cluster_config};
@@ -39,10 +40,10 @@ fn changes_of_the_survivor_remain_when_the_outdated_node_boots_first() {
     bed.vip_probe(SHOP_PORT).wait_until_served();
 
     cut_power(&mut bed);
-    bed.cluster.start(outdated).unwrap();
+    boot(&mut bed.cluster, outdated).unwrap();
     let outdated_term = wait_for_standalone_term(&bed, outdated);
     assert!(outdated_term > survivor_term, "the outdated node should have the higher timeline");
-    bed.cluster.start(survivor).unwrap();
+    boot(&mut bed.cluster, survivor).unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_state(&bed, &["shop", "bob"], &["alice"]);
     bed.vip_probe(SHOP_PORT).wait_until_served();
@@ -59,10 +60,10 @@ fn newer_service_remains_when_a_node_boots_first_from_an_old_snapshot() {
 
     cut_power(&mut bed);
     revert_to_snapshot(&bed.cluster, "lb2").unwrap();
-    bed.cluster.start("lb2").unwrap();
+    boot(&mut bed.cluster, "lb2").unwrap();
     wait_for_standalone_mode(&bed, "lb2", true);
     wait_for_state(&bed, &["web"], &["shop"]);
-    bed.cluster.start("lb1").unwrap();
+    boot(&mut bed.cluster, "lb1").unwrap();
     bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_state(&bed, &["web", "shop"], &[]);
     bed.vip_probe(SHOP_PORT).wait_until_served();

@@ -1,17 +1,15 @@
 //! When a balancer loses power, the clients of its proxy are reset, although they send nothing.
 
 use std::io::ErrorKind;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard;
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::http_service::proxy_pids;
+use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::faults::cut_power;
 use komainu_tests::kit::{Behaviour, Client, Connection, Reply};
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip, with_tolerant_health_checks};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::flow_sync::wait_for_flow_sync;
@@ -79,21 +77,6 @@ fn open_silent_clients(bed: &TestBed) -> Vec<(String, Connection)> {
     clients
 }
 
-fn cut_power(bed: &mut TestBed, node: &str) -> Instant {
-    let proxies = proxy_pids(bed, node);
-    let cut_at = Instant::now();
-    bed.cluster.send_signal_to_node(node, Signal::SIGSTOP);
-    for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-        bed.cluster.lab.unplug_cable(node, segment).unwrap();
-    }
-    bed.cluster.kill_daemon_and_monitor(node);
-    for pid in proxies {
-        // The process may have exited with its daemon.
-        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-    }
-    cut_at
-}
-
 fn is_reset(connection: &Connection) -> bool {
     connection.socket().peer_addr().is_err_and(|error| error.kind() == ErrorKind::NotConnected)
 }
@@ -112,7 +95,7 @@ fn lose_power(has_witness: bool, is_after_switchover: bool) {
         spared = open_silent_clients(&bed);
     }
 
-    let cut_at = cut_power(&mut bed, &victim);
+    let cut_at = cut_power(&mut bed.cluster, &victim).unwrap();
 
     wait_for("the resets", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let open: Vec<_> = clients.iter().filter(|(_, c)| !is_reset(c)).map(|(name, _)| name).collect();

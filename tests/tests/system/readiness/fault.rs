@@ -4,9 +4,9 @@ use std::fs;
 use std::process::Command;
 
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT};
-use komainu_tests::bird;
 use komainu_tests::data_path_faults::{StoppedEngineThread, detach_ebpf_program};
 use komainu_tests::http_service::proxy_pids;
+use komainu_tests::{bird, faults};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -27,17 +27,12 @@ impl Drop for HungProxy {
 
 impl ReadinessFixture {
     pub fn inject_fault(&mut self, fault: Fault, node: &str) {
+        if let Some(shared) = self.shared_fault(fault, node) {
+            shared.inject(&mut self.test_bed.cluster).unwrap();
+            return;
+        }
         let cluster = &self.test_bed.cluster;
         match fault {
-            Fault::BackendLinkDown => cluster.lab.unplug_cable(node, self.backend_segment()).unwrap(),
-            Fault::BackendPathDrops if self.is_one_armed => {
-                for backend in SERVICE_NETWORK_BACKEND_NAMES {
-                    cluster.lab.partition(node, backend, SERVICE_SEGMENT).unwrap();
-                }
-            }
-            Fault::BackendPathDrops => cluster.lab.block_switch_port(node, INSIDE_SEGMENT).unwrap(),
-            Fault::ServiceLinkDown => cluster.lab.unplug_cable(node, SERVICE_SEGMENT).unwrap(),
-            Fault::ServicePathDrops => cluster.lab.block_switch_port(node, SERVICE_SEGMENT).unwrap(),
             Fault::DefaultRouteLost => {
                 self.test_bed.host(node).remove_route(self.default_route(node)).unwrap()
             }
@@ -46,8 +41,6 @@ impl ReadinessFixture {
                 let thread = StoppedEngineThread::stop(cluster.node_process(node).pid());
                 self.stopped_engine_threads.insert(node.to_owned(), thread);
             }
-            Fault::DaemonKilled => _ = self.test_bed.cluster.sigkill(node),
-            Fault::DaemonHung => cluster.send_signal_to_node(node, Signal::SIGSTOP),
             Fault::ProxyDead => {
                 write_script(&self.host_file_path(node, "sbin/haproxy"), "#!/bin/sh\nexit 1\n");
                 self.signal_proxies(node, Signal::SIGKILL);
@@ -82,26 +75,18 @@ impl ReadinessFixture {
                 cluster.cli_expect_success(&other, &["node", "drain", node]).unwrap();
                 cluster.cli_expect_success(&other, &["node", "leave", node]).unwrap();
             }
+            _ => unreachable!("{fault:?} is a shared fault"),
         }
     }
 
     /// Undoes an injected fault from which the node cannot recover on its own.
     pub fn repair_fault(&mut self, fault: Fault, node: &str) {
-        let cluster = &self.test_bed.cluster;
+        if let Some(shared) = self.shared_fault(fault, node) {
+            return shared.repair(&mut self.test_bed.cluster).unwrap();
+        }
         match fault {
-            Fault::BackendLinkDown => cluster.lab.plug_cable(node, self.backend_segment()).unwrap(),
-            Fault::BackendPathDrops if self.is_one_armed => {
-                for backend in SERVICE_NETWORK_BACKEND_NAMES {
-                    cluster.lab.heal_partition(node, backend, SERVICE_SEGMENT).unwrap();
-                }
-            }
-            Fault::BackendPathDrops => cluster.lab.unblock_switch_port(node, INSIDE_SEGMENT).unwrap(),
-            Fault::ServiceLinkDown => cluster.lab.plug_cable(node, SERVICE_SEGMENT).unwrap(),
-            Fault::ServicePathDrops => cluster.lab.unblock_switch_port(node, SERVICE_SEGMENT).unwrap(),
             Fault::DefaultRouteLost => self.test_bed.host(node).add_route(self.default_route(node)).unwrap(),
             Fault::DataPathHung => _ = self.stopped_engine_threads.remove(node),
-            Fault::DaemonKilled => self.test_bed.cluster.start(node).unwrap(),
-            Fault::DaemonHung => cluster.send_signal_to_node(node, Signal::SIGCONT),
             Fault::ProxyDead => {
                 write_script(&self.host_file_path(node, "sbin/haproxy"), REAL_HAPROXY_WRAPPER_SCRIPT)
             }
@@ -110,18 +95,26 @@ impl ReadinessFixture {
             Fault::RoutingDead | Fault::RoutingHung | Fault::SessionDown | Fault::WrongTable => {
                 self.start_bird(node)
             }
-            Fault::DataPathDetached
-            | Fault::ProxyHung
-            | Fault::TableFlushed
-            | Fault::HostDeviceDown
-            | Fault::HookFails
-            | Fault::HookHung
-            | Fault::Removed => {}
+            _ => {}
         }
     }
 
-    fn backend_segment(&self) -> &'static str {
-        if self.is_one_armed { SERVICE_SEGMENT } else { INSIDE_SEGMENT }
+    /// Returns the fault of the shared set that `fault` stands for. The others break one part of a balancer.
+    fn shared_fault(&self, fault: Fault, node: &str) -> Option<faults::Fault> {
+        let lab = &self.test_bed.cluster.lab;
+        let backend_network = if self.is_one_armed { SERVICE_SEGMENT } else { INSIDE_SEGMENT };
+        Some(match fault {
+            Fault::BackendLinkDown => faults::Fault::unplugged(node, backend_network),
+            Fault::BackendPathDrops if self.is_one_armed => {
+                faults::Fault::partition(node, &SERVICE_NETWORK_BACKEND_NAMES, SERVICE_SEGMENT)
+            }
+            Fault::BackendPathDrops => faults::Fault::dead_switch_port(lab, node, INSIDE_SEGMENT),
+            Fault::ServiceLinkDown => faults::Fault::unplugged(node, SERVICE_SEGMENT),
+            Fault::ServicePathDrops => faults::Fault::dead_switch_port(lab, node, SERVICE_SEGMENT),
+            Fault::DaemonKilled => faults::Fault::Crash(node.to_owned()),
+            Fault::DaemonHung => faults::Fault::Freeze(node.to_owned()),
+            _ => return None,
+        })
     }
 
     /// Signals the HAProxy processes that are children of the node's daemon.

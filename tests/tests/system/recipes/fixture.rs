@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use komainu_lab::Host;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::Process;
-use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::faults::cut_power;
 use komainu_tests::kit::Client;
 use komainu_tests::{GROUP_NAME, TestBed, TestCpuDemand, vip};
 
@@ -282,11 +283,7 @@ impl RecipeTestFixture {
     /// Cuts the owner's power at once, and waits for the takeover.
     pub(super) fn cut_owner_power(&mut self) {
         let owner = self.owner();
-        let cluster = &mut self.test_bed.cluster;
-        cluster.kill_daemon_and_monitor(&owner);
-        for segment in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
-            cluster.lab.unplug_cable(&owner, segment).unwrap();
-        }
+        cut_power(&mut self.test_bed.cluster, &owner).unwrap();
         assert_ne!(self.owner(), owner);
     }
 }

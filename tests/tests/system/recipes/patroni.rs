@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::faults::power;
 use komainu_tests::nftables::load_nftables_rules;
 
 use super::fixture::{
@@ -60,7 +61,7 @@ fn database_locks_are_released_and_clients_follow_the_new_primary() {
     assert_eq!(idle.query(SERVER_ADDRESS_SQL).unwrap(), lab.host_ipv4_address("srv1").to_string());
     let closed = std::thread::spawn(move || wait_until_closed(&idle.stream));
     let down = lab.cause_backend_failure("postgres", "pg1", || {
-        lab.test_bed.cluster.lab.unplug_cable("srv1", SERVICE_SEGMENT).unwrap();
+        power::switch_off(&lab.test_bed.cluster.lab, &["srv1"]).unwrap();
         drop(primary);
     });
     down.assert_event_delay_within("idle client reset", closed.join().unwrap(), MAX_IDLE_CLIENT_RESET_TIME);

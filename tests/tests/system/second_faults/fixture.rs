@@ -8,13 +8,12 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::get;
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::faults::disk::SmallDisk;
 use komainu_tests::http_service::{CA_FILE, https_service, issue_pem_bundle};
 use komainu_tests::https::{HttpsConnection, RequestRepeater, tls_config_with_ca};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::vip_probe::VipProbe;
 use komainu_tests::{GROUP_NAME, RELAXED_TIMING_TOML, TestBed, TestCpuDemand, vip};
-
-use crate::cluster::SmallDisk;
 
 pub const WITNESS: &str = "wit";
 const BALANCERS: [&str; 2] = ["lb1", "lb2"];
@@ -134,7 +133,7 @@ impl Site {
         });
     }
 
-    /// Cuts the power of a node, as far as the other nodes and the clients can tell.
+    /// Kills a daemon and its monitor process, so that no death notice is sent. The host keeps running.
     pub fn crash(&mut self, node: &str) {
         self.bed.cluster.kill_daemon_and_monitor(node);
     }

@@ -8,6 +8,7 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
+use komainu_tests::faults::{Nodes, boot, cut_power};
 use komainu_tests::https::RequestRepeater;
 use komainu_tests::kit::Client;
 use komainu_tests::{TestCpuDemand, TestRunPermit};
@@ -24,35 +25,23 @@ fn is_echoed(service: SocketAddr) -> bool {
     connection.and_then(|mut connection| connection.read_exact(&mut [0])).is_ok()
 }
 
-/// The kernel would keep forwarding without keepalived, so a crash also unplugs the node.
-fn crash(pair: &mut KeepalivedPair, node: &str) {
-    pair.pause(node);
-    for interface in pair.lab().host(node).interfaces() {
-        pair.lab().unplug_cable(node, &interface.segment).unwrap();
-    }
-    pair.kill(node);
-    pair.clear_kernel_state(node).unwrap();
-}
-
 #[test]
 #[ignore = "long"]
 fn keepalived_serves_after_the_same_failures() {
-    type Failure = fn(&mut KeepalivedPair, &str, &str);
+    // The kernel would keep forwarding without keepalived, so a node crashes with its host.
+    type Failure = fn(&mut dyn Nodes, &str, &str);
     let failures: [(&str, Failure); 6] = [
-        ("the standby stops", |pair, _, standby| pair.stop_node(standby).unwrap()),
-        ("the standby crashes", |pair, _, standby| crash(pair, standby)),
-        ("the owner stops", |pair, owner, _| pair.stop_node(owner).unwrap()),
-        ("the owner crashes", |pair, owner, _| crash(pair, owner)),
+        ("the standby stops", |pair, _, standby| pair.stop_daemon(standby).unwrap()),
+        ("the standby crashes", |pair, _, standby| _ = cut_power(pair, standby).unwrap()),
+        ("the owner stops", |pair, owner, _| pair.stop_daemon(owner).unwrap()),
+        ("the owner crashes", |pair, owner, _| _ = cut_power(pair, owner).unwrap()),
         ("the standby receives nothing", |pair, owner, standby| {
             pair.lab().partition_one_way("client", standby, SERVICE_SEGMENT).unwrap();
             pair.lab().partition_one_way(owner, standby, SERVICE_SEGMENT).unwrap();
         }),
         ("only one balancer boots", |pair, owner, standby| {
-            [standby, owner].into_iter().for_each(|node| crash(pair, node));
-            for interface in pair.lab().host(standby).interfaces() {
-                pair.lab().plug_cable(standby, &interface.segment).unwrap();
-            }
-            pair.start_node(standby).unwrap();
+            [standby, owner].into_iter().for_each(|node| _ = cut_power(pair, node).unwrap());
+            boot(pair, standby).unwrap();
         }),
     ];
     let _permit = TestRunPermit::acquire(TestCpuDemand::Exclusive);
@@ -63,7 +52,7 @@ fn keepalived_serves_after_the_same_failures() {
         let is_served = || host.run_in_namespace(|| is_echoed(service)).then_some(()).ok_or_else(String::new);
         wait_for("keepalived to serve", CLUSTER_STATE_WAIT_TIMEOUT, is_served).unwrap();
         let client = RequestRepeater::start(&host, move || is_echoed(service));
-        fail(&mut pair, &owner, if owner == "lb1" { "lb2" } else { "lb1" });
+        fail(pair.nodes(), &owner, if owner == "lb1" { "lb2" } else { "lb1" });
         std::thread::sleep(OBSERVATION_TIME);
         wait_for(&format!("keepalived to serve after {name}"), CLUSTER_STATE_WAIT_TIMEOUT, is_served)
             .unwrap();

@@ -2,12 +2,11 @@
 //! each of its networks, and nftables forwards to the backends.
 
 use std::fmt::Write as _;
-use std::process::Command;
 use std::time::Duration;
 
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_lab::process::Process;
 use komainu_lab::standard::BACKEND_HTTP_PORT;
+use komainu_tests::keepalived::{Instance, Keepalived};
 use komainu_tests::nftables::load_nftables_rules;
 
 use super::dmz::BALANCERS;
@@ -16,7 +15,7 @@ use super::three_groups::{CutKind, RECOVERY_DEADLINE, ThreeGroups, all_cuts, gro
 /// After this time, the preferred balancer has all groups again.
 const PREEMPTION_TIME: Duration = Duration::from_secs(5);
 
-fn start_keepalived(fixture: &ThreeGroups, node: &str) -> Process {
+fn start_keepalived(fixture: &ThreeGroups, node: &str) -> Keepalived {
     let host = fixture.site.bed.host(node);
     let priority = if node == BALANCERS[0] { 150 } else { 100 };
     let mut config = String::new();
@@ -25,16 +24,16 @@ fn start_keepalived(fixture: &ThreeGroups, node: &str) -> Process {
         let mut instances = String::new();
         for network in group.networks {
             let interface = &host.interface_on_segment(network).name;
-            let addresses = match *network == group.networks[0] {
-                true => format!("{}\n}}\nvirtual_ipaddress_excluded {{\n{}", group.vips[0], group.vips[1]),
-                false => "10.20.0.161".to_owned(),
+            let (addresses, lines) = &match *network == group.networks[0] {
+                true => (
+                    group.vips[0].to_string(),
+                    format!("virtual_ipaddress_excluded {{\n{}\n}}", group.vips[1]),
+                ),
+                false => ("10.20.0.161".to_owned(), String::new()),
             };
-            let _ = writeln!(instances, "{interface}_{id}");
-            let _ = writeln!(
-                config,
-                "vrrp_instance {interface}_{id} {{\ninterface {interface}\nvirtual_router_id {id}"
-            );
-            let _ = writeln!(config, "priority {priority}\nvirtual_ipaddress {{\n{addresses}\n}}\n}}");
+            let name = &format!("{interface}_{id}");
+            let _ = writeln!(instances, "{name}");
+            config += &Instance { name, interface, router_id: id, priority, addresses, lines }.to_string();
         }
         let _ = writeln!(config, "vrrp_sync_group {} {{\ngroup {{\n{instances}}}\n}}", group.name);
         for (family, keyword) in ["ip", "ip6"].into_iter().enumerate() {
@@ -59,12 +58,9 @@ fn start_keepalived(fixture: &ThreeGroups, node: &str) -> Process {
         host.set_sysctl(sysctl, "1").unwrap();
         fixture.site.ip(node, option, "rule add fwmark 1 lookup 100");
     }
-    let file = |name: &str| fixture.site.bed.cluster.lab.dir().join(format!("{node}-keepalived.{name}"));
-    std::fs::write(file("conf"), config).unwrap();
-    let mut command = Command::new("keepalived");
-    command.args(["--dont-fork", "--log-console", "--vrrp", "--use-file"]).arg(file("conf"));
-    command.arg("--pid").arg(file("pid")).arg("--vrrp_pid").arg(file("vrrp"));
-    host.start_process("keepalived", command, &file("log")).unwrap()
+    let mut keepalived = Keepalived::configure(&fixture.site.bed.cluster.lab, node, &config).unwrap();
+    keepalived.start().unwrap();
+    keepalived
 }
 
 #[test]

@@ -8,6 +8,7 @@ use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT};
 use komainu_lab::{Host, Lab};
+use komainu_tests::faults::cut_power;
 use komainu_tests::kit::{Behaviour, Client, Connection, Reply, Request};
 use komainu_tests::{http_service, vip};
 
@@ -202,7 +203,7 @@ fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
     assert_eq!((moved, count_moved_clients(&host, &assignment)), (0, 0), "during and after a reload");
 
     let owner = fixture.test_bed.wait_for_owner();
-    fixture.test_bed.cluster.kill_daemon_and_monitor(&owner);
+    cut_power(&mut fixture.test_bed.cluster, &owner).unwrap();
     fixture.test_bed.wait_for_owner_other_than(&owner);
     fixture.vip_probe().wait_until_served();
     assert_eq!(count_moved_clients(&host, &assignment), 0, "after the owner lost power");

@@ -5,6 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use komainu_lab::Lab;
+use komainu_tests::keepalived;
 
 use super::hooks::HOOK_LOG;
 use super::site::{BALANCERS, NODE_LOG, WITNESS};
@@ -23,7 +24,7 @@ impl LogPositions {
     pub fn mark(lab: &Lab) -> LogPositions {
         let mut positions = Vec::new();
         for node in BALANCERS.into_iter().chain([WITNESS]) {
-            for log_name in [NODE_LOG, HOOK_LOG] {
+            for log_name in [NODE_LOG, keepalived::LOG_FILE, HOOK_LOG] {
                 let path = lab.dir().join(node).join(log_name);
                 if let Ok(metadata) = fs::metadata(&path) {
                     positions.push(LogPosition { node, log_name, path, offset: metadata.len() });
@@ -44,7 +45,7 @@ impl LogPositions {
 
     /// Copies what the nodes have logged since the mark to `dir`.
     pub fn save_node_logs(&self, dir: &Path) -> io::Result<()> {
-        for position in self.0.iter().filter(|position| position.log_name == NODE_LOG) {
+        for position in self.0.iter().filter(|position| position.log_name != HOOK_LOG) {
             fs::write(dir.join(format!("{}.log", position.node)), position.read_new_text()?)?;
         }
         Ok(())

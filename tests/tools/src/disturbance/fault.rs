@@ -1,15 +1,12 @@
-//! Injects a fault, and records when it was active.
+//! Plays a disturbance with the shared faults, and records when it was active.
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use komainu_lab::Host;
-use komainu_lab::switch_filter::SwitchFilter;
-use komainu_lab::traffic::set_realtime_priority;
-use komainu_tests::machine::Processes;
-use nix::sys::signal::Signal;
+use komainu_tests::faults;
 
 use super::case::{Fault, MAX_STEAL_STUN, Role, STEAL_STUN_COUNT};
 use super::site::{GATEWAY, Site, WITNESS, other_balancer};
@@ -37,23 +34,32 @@ impl FaultPeriod {
 }
 
 /// Injects `fault` and repairs it, unless it is a power loss. The result has at least one period.
-pub(super) fn inject(site: &Site, fault: Fault, owner: &str) -> Result<Vec<FaultPeriod>> {
-    let filter = &site.switch_filter;
-    let standby = other_balancer(owner);
+pub(super) fn inject(site: &mut Site, fault: Fault, owner: &str) -> Result<Vec<FaultPeriod>> {
+    let standby: &str = other_balancer(owner);
     let host_with_role = |role: &Role| match role {
-        Role::Owner => site.lab().host(owner),
-        Role::Standby => site.lab().host(standby),
-        Role::Witness => site.lab().host(WITNESS),
+        Role::Owner => owner.to_owned(),
+        Role::Standby => standby.to_owned(),
+        Role::Witness => WITNESS.to_owned(),
     };
-    let period = match fault {
+    let period: FaultPeriod = match fault {
         Fault::Stun(roles, duration) => {
-            let hosts: Vec<&Host> = roles.iter().map(host_with_role).collect();
-            stun(filter, &hosts, duration)?
+            inject_for(site, &faults::Fault::Stun(roles.iter().map(host_with_role).collect()), duration)?
         }
-        Fault::CpuSteal => return steal_cpu(filter, site.lab().host(owner)),
-        Fault::Blackout(duration) => run_punctually(|| drop_frames_for(filter, duration, |_, _| true))?,
-        Fault::IsolatedStandby(duration) => run_punctually(|| isolate(filter, standby, duration))?,
-        Fault::PowerLoss => cut_power(filter, site.lab().host(owner))?,
+        Fault::CpuSteal => return steal_cpu(site, owner),
+        Fault::Blackout(duration) => {
+            let blackout: faults::Fault = faults::Fault::blackout(site.lab());
+            inject_for(site, &blackout, duration)?
+        }
+        Fault::IsolatedStandby(duration) => {
+            let isolation: faults::Fault =
+                faults::Fault::cut_off(site.lab(), vec![standby.to_owned()], &[GATEWAY]);
+            inject_for(site, &isolation, duration)?
+        }
+        Fault::PowerLoss => {
+            let start: Instant =
+                site.injector.start(site.product.nodes(), &faults::Fault::power_loss(owner))?;
+            FaultPeriod { start, end: None, stopped_hosts: vec![owner.to_owned()] }
+        }
     };
     Ok(vec![period])
 }
@@ -64,67 +70,21 @@ pub(super) fn random_duration(min: Duration, max: Duration) -> Duration {
     min + (max - min).mul_f64(fraction)
 }
 
-/// Runs `step` with real-time priority, so that a busy machine does not prolong a fault.
-fn run_punctually<R: Send>(step: impl FnOnce() -> R + Send) -> R {
-    let prioritised_step = || {
-        set_realtime_priority();
-        step()
-    };
-    thread::scope(|scope| scope.spawn(prioritised_step).join().unwrap())
+fn inject_for(site: &mut Site, fault: &faults::Fault, duration: Duration) -> Result<FaultPeriod> {
+    let period: Range<Instant> = site.injector.inject_for(site.product.nodes(), fault, duration)?;
+    Ok(FaultPeriod {
+        start: period.start,
+        end: Some(period.end),
+        stopped_hosts: fault.halted_hosts().to_vec(),
+    })
 }
 
-fn drop_frames_for(
-    filter: &SwitchFilter,
-    duration: Duration,
-    is_dropped: impl Fn(&str, &str) -> bool,
-) -> Result<FaultPeriod> {
-    let start = Instant::now();
-    filter.drop_frames(is_dropped)?;
-    thread::sleep(duration);
-    filter.forward_all_frames()?;
-    Ok(FaultPeriod { start, end: Some(Instant::now()), stopped_hosts: Vec::new() })
-}
-
-fn isolate(filter: &SwitchFilter, host: &str, duration: Duration) -> Result<FaultPeriod> {
-    drop_frames_for(filter, duration, |from, to| [from, to].contains(&host) && ![from, to].contains(&GATEWAY))
-}
-
-fn stun(filter: &SwitchFilter, hosts: &[&Host], duration: Duration) -> Result<FaultPeriod> {
-    let processes = Processes::find(hosts)?;
-    let names = hosts.iter().map(|host| host.name().to_owned()).collect();
-    run_punctually(|| pause_and_resume(filter, &processes, names, duration))
-}
-
-fn pause_and_resume(
-    filter: &SwitchFilter,
-    processes: &Processes,
-    stopped_hosts: Vec<String>,
-    duration: Duration,
-) -> Result<FaultPeriod> {
-    processes.signal(Signal::SIGSTOP);
-    let period =
-        drop_frames_for(filter, duration, |from, to| stopped_hosts.iter().any(|h| h == from || h == to));
-    processes.signal(Signal::SIGCONT);
-    Ok(FaultPeriod { stopped_hosts, ..period? })
-}
-
-fn steal_cpu(filter: &SwitchFilter, host: &Host) -> Result<Vec<FaultPeriod>> {
-    let mut periods = Vec::new();
+fn steal_cpu(site: &mut Site, host: &str) -> Result<Vec<FaultPeriod>> {
+    let stun: faults::Fault = faults::Fault::Stun(vec![host.to_owned()]);
+    let mut periods: Vec<FaultPeriod> = Vec::new();
     for _ in 0..STEAL_STUN_COUNT {
-        periods.push(stun(filter, &[host], random_duration(MIN_STEAL_STUN, MAX_STEAL_STUN))?);
+        periods.push(inject_for(site, &stun, random_duration(MIN_STEAL_STUN, MAX_STEAL_STUN))?);
         thread::sleep(random_duration(MIN_STEAL_PAUSE, MAX_STEAL_PAUSE));
     }
     Ok(periods)
-}
-
-fn cut_power(filter: &SwitchFilter, host: &Host) -> Result<FaultPeriod> {
-    let processes = Processes::find(&[host])?;
-    run_punctually(|| disconnect_and_kill(filter, &processes, host.name()))
-}
-
-fn disconnect_and_kill(filter: &SwitchFilter, processes: &Processes, host: &str) -> Result<FaultPeriod> {
-    let start = Instant::now();
-    filter.drop_frames(|from, to| from == host || to == host)?;
-    processes.kill();
-    Ok(FaultPeriod { start, end: None, stopped_hosts: vec![host.to_owned()] })
 }

@@ -17,6 +17,7 @@ pub(super) const HOOK_LOG: &str = "hooks";
 /// the name of the group.
 pub(super) fn write_script(lab: &Lab, node: &str) -> Result<PathBuf> {
     let dir = lab.dir().join(node);
+    fs::create_dir_all(&dir)?;
     let log = dir.join(HOOK_LOG);
     let script = dir.join("hook.sh");
     let line = format!("$2 $1 on {node} at $(date -u +%T.%3N) $KOMAINU_REASON");

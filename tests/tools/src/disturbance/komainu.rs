@@ -9,6 +9,7 @@ use komainu_lab::cluster::{
 };
 use komainu_lab::{Lab, addr};
 use komainu_tests::chaos::ClusterType;
+use komainu_tests::faults::Nodes;
 use komainu_tests::node_setup::set_up_nodes;
 
 use super::hooks;
@@ -134,10 +135,8 @@ impl Product for KomainuNodes {
         Ok(owner)
     }
 
-    fn restart(&mut self, node: &str) -> Result<()> {
-        // This call reaps the dead daemon.
-        self.cluster.sigkill(node);
-        Ok(self.cluster.start(node)?)
+    fn nodes(&mut self) -> &mut dyn Nodes {
+        &mut self.cluster
     }
 }
 

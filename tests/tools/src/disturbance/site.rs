@@ -4,25 +4,23 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
-use komainu_lab::switch_filter::SwitchFilter;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, Process, StandardTopology};
 use komainu_tests::chaos::ClusterType;
-use komainu_tests::iproute::try_ip_batch;
-use komainu_tests::machine::Processes;
+use komainu_tests::faults::{Fault, Injector, Nodes};
+use komainu_tests::machine::kill_all_processes;
 
 use super::client::Client;
-use super::keepalived::KeepalivedWithHaproxy;
 use super::komainu::{DEFAULT_DATA_PATH, KomainuNodes, KomainuVariant};
-use super::server;
-use super::service::{BACKEND_PORT, Group, Service};
+use super::service::{BACKEND_PORT, Service};
+use super::{keepalived, server};
 
 pub(super) const BALANCERS: [&str; 2] = ["lb1", "lb2"];
 pub(super) const WITNESS: &str = "wit";
 pub(super) const GATEWAY: &str = "router";
-/// The name of the product's log in a node's directory.
+/// The name of Komainu's log in a node's directory.
 pub(super) const NODE_LOG: &str = "log";
 const BACKENDS: [&str; 2] = ["be1", "be2"];
 const CLIENT: &str = "far";
@@ -68,15 +66,15 @@ pub(super) trait Product {
     /// Makes one balancer of the recovered nodes the owner of both groups, and returns its name.
     fn prepare_owner(&mut self) -> Result<&'static str>;
 
-    /// Starts a balancer whose processes have been killed.
-    fn restart(&mut self, node: &str) -> Result<()>;
+    /// Returns the nodes, on which the faults act.
+    fn nodes(&mut self) -> &mut dyn Nodes;
 }
 
 /// A running site. Dropping it kills all of its processes.
 pub(super) struct Site {
     /// The backends and the local programs, by host name.
     servers: BTreeMap<String, Process>,
-    pub switch_filter: SwitchFilter,
+    pub injector: Injector,
     pub product: Box<dyn Product>,
 }
 
@@ -89,16 +87,16 @@ impl Site {
             ..StandardTopology::default()
         };
         let lab = Lab::build(&topology.topology())?;
-        let switch_filter = SwitchFilter::attach(&lab)?;
+        let injector: Injector = Injector::with_switch_filter(&lab)?;
         let mut servers = BTreeMap::new();
         for host in BACKENDS.into_iter().chain(BALANCERS) {
             servers.insert(host.to_owned(), start_server(&lab, host)?);
         }
         let product: Box<dyn Product> = match kind {
             SiteKind::Komainu(variant) => Box::new(KomainuNodes::start(lab, variant)?),
-            SiteKind::Keepalived => Box::new(KeepalivedWithHaproxy::start(lab)?),
+            SiteKind::Keepalived => Box::new(keepalived::start(lab)?),
         };
-        Ok(Site { servers, switch_filter, product })
+        Ok(Site { servers, injector, product })
     }
 
     pub fn lab(&self) -> &Lab {
@@ -121,28 +119,16 @@ impl Site {
 
     /// Boots a balancer after a power loss.
     pub fn restore_power(&mut self, node: &str) -> Result<()> {
-        // A machine boots without the VIPs that it had before.
-        let commands = Group::ALL.map(|group| format!("address flush to {}\n", group.vip())).concat();
-        let output = self.lab().host(node).run_in_namespace(|| try_ip_batch(&[], &commands));
-        ensure!(
-            output.status.success(),
-            "failed to remove the VIPs: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        self.switch_filter.forward_all_frames()?;
+        self.injector.end(self.product.nodes(), &Fault::power_loss(node))?;
         let server = start_server(self.lab(), node)?;
         self.servers.insert(node.to_owned(), server);
-        self.product.restart(node)
+        Ok(())
     }
 }
 
 impl Drop for Site {
-    /// Kills the children of the daemons too, which would otherwise wait for their connections to close.
     fn drop(&mut self) {
-        let hosts: Vec<&Host> = self.lab().hosts().map(|(_, host)| host).collect();
-        if let Ok(processes) = Processes::find(&hosts) {
-            processes.kill();
-        }
+        kill_all_processes(self.lab());
     }
 }
 

@@ -1,13 +1,11 @@
 //! Reboots, stalls and power losses of a balancer, as in the manual's "Effects of each failure".
 
-use std::thread::{self, sleep};
+use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
-use komainu_lab::traffic::set_realtime_priority;
-use komainu_tests::machine::Processes;
-use nix::sys::signal::Signal;
+use komainu_tests::faults::{self, Fault};
 
 use super::TIME_TO_NOTICE;
 use crate::site_life::ledger::{Cause, Place};
@@ -28,21 +26,17 @@ impl Site {
     pub(super) fn reboot(&mut self, balancer: usize) -> Result<()> {
         let name = balancer_name(balancer);
         self.drain_balancer(balancer)?;
-        let exit_status = self.cluster.terminate(&name, CLUSTER_STATE_WAIT_TIMEOUT)?;
-        ensure!(exit_status.success(), "{name} has ended with {exit_status}");
-        self.find_processes(&name)?.kill();
-        self.boot(&name)?;
+        faults::reboot(&mut self.cluster, &name)?;
+        self.wait_until_joined(&name)?;
         self.command(&["node", "enable", &name])?;
         sleep(YOUNG_STICKY_CLIENT_AGE);
         self.wait_until_both_balancers_are_ready()
     }
 
     pub(super) fn stall(&mut self, balancer: usize) -> Result<()> {
-        let name = balancer_name(balancer);
-        let processes = self.find_processes(&name)?;
-        let start =
-            thread::scope(|scope| scope.spawn(|| self.pause_punctually(&name, &processes)).join().unwrap())?;
-        self.allow_loss_of_young_connections(start);
+        let stun = Fault::Stun(vec![balancer_name(balancer)]);
+        let period = self.injector.inject_for(&mut self.cluster, &stun, STALL_TIME)?;
+        self.allow_loss_of_young_connections(self.time_of(period.start));
         // The clients repeat their packets, and the nodes agree on a leader again.
         sleep(STALL_TIME);
         self.wait_until_both_balancers_are_ready()
@@ -52,11 +46,10 @@ impl Site {
         let owner = self.owner()?;
         let balancer = if hits_owner { owner } else { 1 - owner };
         let name = balancer_name(balancer);
-        let processes = self.find_processes(&name)?;
-        let start = self.disconnect(&name)?;
-        self.note(format!("{name} has lost power"));
-        processes.kill();
-        self.cluster.kill_daemon_and_monitor(&name);
+        let power_loss = Fault::power_loss(&name);
+        let began_at = self.injector.start(&mut self.cluster, &power_loss)?;
+        let start = self.time_of(began_at);
+        self.note(format!("{name} has lost power at {start:.1?}"));
         self.allow_loss_of_young_connections(start);
         self.allowances.allow(start..start + RESET_TIME + ELECTION_TIME, move |loss| {
             let may_use_the_proxy = loss.route.is_none_or(|route| route.proxy == Some(balancer));
@@ -66,36 +59,12 @@ impl Site {
         for client in self.ledger.holders(Place::Proxy(balancer)) {
             self.report("power loss", format!("{client} has not been reset after {DOWNTIME:?}"));
         }
-        self.switch.forward_all_frames()?;
-        self.boot(&name)?;
+        self.injector.end(&mut self.cluster, &power_loss)?;
+        self.wait_until_joined(&name)?;
         self.wait_until_both_balancers_are_ready()
     }
 
-    /// Pauses a host, and returns the time at which that began. It raises the priority of the calling thread, so
-    /// that a busy machine does not prolong the pause.
-    fn pause_punctually(&self, name: &str, processes: &Processes) -> Result<Duration> {
-        set_realtime_priority();
-        processes.signal(Signal::SIGSTOP);
-        let start = self.disconnect(name)?;
-        sleep(STALL_TIME);
-        self.switch.forward_all_frames()?;
-        processes.signal(Signal::SIGCONT);
-        Ok(start)
-    }
-
-    fn find_processes(&self, name: &str) -> Result<Processes> {
-        Processes::find(&[self.cluster.lab.host(name)])
-    }
-
-    /// Drops all frames of a host, and returns the time at which that began.
-    fn disconnect(&self, name: &str) -> Result<Duration> {
-        let start = self.now();
-        self.switch.drop_frames(|from, to| from == name || to == name)?;
-        Ok(start)
-    }
-
-    fn boot(&mut self, name: &str) -> Result<()> {
-        self.cluster.start(name)?;
+    fn wait_until_joined(&self, name: &str) -> Result<()> {
         self.cluster.wait_for_status(name, "the node to join", CLUSTER_STATE_WAIT_TIMEOUT, |status| {
             status.cluster.leader.is_some() && status.cluster.members.iter().all(|member| member.alive)
         })?;

@@ -1,19 +1,18 @@
 //! Two machines with keepalived and HAProxy, which serve an HTTPS site with sticky sessions.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::process::Command;
 
 use komainu_lab::Process;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::mac_string;
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{HostSpec, SERVICE_SEGMENT, StandardTopology, addr, dual_stack_link};
-use komainu_tests::keepalived::keepalived_command;
+use komainu_tests::keepalived::{Instance, Keepalived, has_address};
 use komainu_tests::kit::Client;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{TestBed, TestCpuDemand, vip};
+use komainu_tests::{TestBed, TestCpuDemand, haproxy, vip};
 use nix::sys::signal::Signal;
 
 use super::super::{configuration, try_import};
@@ -30,7 +29,7 @@ pub struct OldPair {
     placement: Placement,
     /// The master comes first.
     hosts: [&'static str; 2],
-    keepalived: Vec<Process>,
+    keepalived: [Keepalived; 2],
     haproxy: Vec<Process>,
     pub ca_file: PathBuf,
 }
@@ -51,11 +50,11 @@ impl OldPair {
         let (ca_file, issued) = (dir.join("site-ca.pem"), ca.issue(HOST_NAME, HOST_NAME));
         fs::write(&ca_file, ca.certificate_pem()).unwrap();
         fs::write(dir.join("site.pem"), format!("{}{}", issued.cert, issued.key)).unwrap();
-        let text = haproxy_configuration(&bed);
-        fs::write(dir.join("haproxy.cfg"), &text).unwrap();
-        let marked = format!("{text} http-response set-header {HEADER_OF_OLD_BALANCER} 1\n");
-        fs::write(dir.join("running.cfg"), marked).unwrap();
-        let mut pair = OldPair { placement, hosts, keepalived: Vec::new(), haproxy: Vec::new(), ca_file };
+        fs::write(dir.join("haproxy.cfg"), haproxy_configuration(&bed)).unwrap();
+        let keepalived = [(hosts[0], 150), (hosts[1], 100)].map(|(host, priority)| {
+            Keepalived::configure(&bed.cluster.lab, host, &keepalived_configuration(priority)).unwrap()
+        });
+        let mut pair = OldPair { placement, hosts, keepalived, haproxy: Vec::new(), ca_file };
         pair.start_proxies(&bed);
         pair.start_keepalived(&bed);
         (bed, pair)
@@ -63,12 +62,10 @@ impl OldPair {
 
     /// Starts HAProxy on both machines, and waits until it listens.
     pub fn start_proxies(&mut self, bed: &TestBed) {
-        let dir = bed.cluster.lab.dir();
+        let marked =
+            format!("{} http-response set-header {HEADER_OF_OLD_BALANCER} 1\n", haproxy_configuration(bed));
         for host in self.hosts {
-            let mut command = Command::new("haproxy");
-            command.args(["-db", "-n", "1000", "-f"]).arg(dir.join("running.cfg"));
-            let log = dir.join(format!("{host}-haproxy.log"));
-            self.haproxy.push(bed.host(host).start_process("haproxy", command, &log).unwrap());
+            self.haproxy.push(haproxy::start(&bed.cluster.lab, host, &marked).unwrap());
             let client = Client::new((Ipv4Addr::LOCALHOST, 443).into()).on(bed.host(host));
             wait_for("HAProxy to listen", CLUSTER_STATE_WAIT_TIMEOUT, || {
                 client.connect().map_err(|e| e.to_string())
@@ -86,29 +83,20 @@ impl OldPair {
 
     /// Starts keepalived on both machines, and waits until the master has the VIPs.
     pub fn start_keepalived(&mut self, bed: &TestBed) {
-        let start = |(host, priority): (&str, u8)| {
-            let dir = bed.cluster.lab.dir().join(format!("{host}-keepalived"));
-            fs::create_dir_all(&dir).unwrap();
-            fs::write(dir.join("keepalived.conf"), keepalived_configuration(priority)).unwrap();
-            bed.host(host).start_process("keepalived", keepalived_command(&dir), &dir.join("log")).unwrap()
-        };
-        self.keepalived = self.hosts.into_iter().zip([150, 100]).map(start).collect();
-        for family in [0, 1] {
-            let bind = || TcpListener::bind((vip(family), 0)).map_err(|error| error.to_string());
-            wait_for("the master's VIP", CLUSTER_STATE_WAIT_TIMEOUT, || {
-                bed.host(self.hosts[0]).run_in_namespace(bind)
-            })
-            .unwrap();
-        }
+        self.keepalived.iter_mut().for_each(|node| node.start().unwrap());
+        wait_for("the master's VIPs", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let missing =
+                [vip(0), vip(1)].into_iter().find(|vip| !has_address(bed.host(self.hosts[0]), *vip));
+            missing.map_or(Ok(()), |vip| Err(format!("{vip} is missing")))
+        })
+        .unwrap();
     }
 
     /// Imports the files and the certificate, and returns the configuration.
     pub fn import(&self, bed: &TestBed, options: &[&str]) -> String {
         let path = |name: &str| bed.cluster.lab.dir().join(name).display().to_string();
-        let file_of = |node: &str, host: &str| {
-            format!("{node}={}", path(&format!("{host}-keepalived/keepalived.conf")))
-        };
-        let files = [file_of("lb1", self.hosts[0]), file_of("lb2", self.hosts[1]), path("haproxy.cfg")];
+        let file_of = |n: usize| format!("lb{}={}", n + 1, self.keepalived[n].config_path().display());
+        let files = [file_of(0), file_of(1), path("haproxy.cfg")];
         let report = try_import(&[&files.each_ref().map(String::as_str), options].concat());
         bed.cluster.cli_expect_success("lb1", &["certificate", "add", "site", &path("site.pem")]).unwrap();
         configuration(&report.unwrap()).to_owned()
@@ -126,8 +114,7 @@ impl OldPair {
 
     /// Stops keepalived on the first master (0) or on its standby (1).
     pub fn stop(&mut self, index: usize) {
-        self.keepalived[index].signal(Signal::SIGTERM);
-        self.keepalived[index].wait(CLUSTER_STATE_WAIT_TIMEOUT).expect("keepalived did not exit");
+        self.keepalived[index].stop().unwrap();
     }
 }
 
@@ -146,10 +133,7 @@ fn haproxy_configuration(bed: &TestBed) -> String {
 }
 
 fn keepalived_configuration(priority: u8) -> String {
-    format!(
-        "vrrp_instance web {{\nstate BACKUP\ninterface eth0\nvirtual_router_id 51\npriority {priority}\n\
-         garp_master_refresh 10\nvirtual_ipaddress {{\n{}/24\n}}\nvirtual_ipaddress_excluded {{\n{}/64\n}}\n}}\n",
-        vip(0),
-        vip(1)
-    )
+    let addresses = &format!("{}/24", vip(0));
+    let lines = &format!("garp_master_refresh 10\nvirtual_ipaddress_excluded {{\n{}/64\n}}", vip(1));
+    Instance { name: "web", interface: "eth0", router_id: 51, priority, addresses, lines }.to_string()
 }

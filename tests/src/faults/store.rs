@@ -8,8 +8,6 @@ use anyhow::{Context, Result, ensure};
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, wait_for};
 use nix::sys::signal::Signal;
 
-use super::fault::corrupt_files;
-
 /// The directory of the Raft log, below a node's data directory.
 const LOG_DIR: &str = "store/log";
 
@@ -68,6 +66,36 @@ pub fn take_snapshot(cluster: &Cluster, node: &str) -> Result<()> {
 /// Fails if the node has no snapshot.
 pub fn revert_to_snapshot(cluster: &Cluster, node: &str) -> Result<()> {
     replace_directory(&snapshot_path(cluster, node), cluster.data_dir_path(node))
+}
+
+/// Flips random bits in all files under `dir`, and returns the number of flips.
+pub(crate) fn corrupt_files(dir: &Path, seed: u64) -> Result<u64> {
+    let mut changed = 0;
+    let mut x = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            changed += corrupt_files(&entry.path(), x)?;
+            continue;
+        }
+        let mut bytes = fs::read(entry.path())?;
+        // Corrupt only non-zero bytes, because most of a sparse database file is unused.
+        let used: Vec<usize> = (0..bytes.len()).filter(|&i| bytes[i] != 0).collect();
+        if used.is_empty() {
+            continue;
+        }
+        for _ in 0..(used.len() / 512 + 8) {
+            // xorshift64 (Marsaglia 2003).
+            x ^= x << 13;
+            x ^= x >> 7;
+            x ^= x << 17;
+            let at = used[x as usize % used.len()];
+            bytes[at] ^= 1 << (x >> 32 & 7);
+            changed += 1;
+        }
+        fs::write(entry.path(), bytes)?;
+    }
+    Ok(changed)
 }
 
 fn snapshot_path(cluster: &Cluster, node: &str) -> PathBuf {
