@@ -30,7 +30,7 @@ pub(super) fn all_of_ipv4() -> Network {
 }
 
 /// Returns `network`, or the up to 96 parts of it that lie around the IPv4-mapped addresses.
-pub(super) fn parts_within_own_family(network: Network) -> Vec<Network> {
+fn parts_within_own_family(network: Network) -> Vec<Network> {
     if !network.surrounds_mapped_ipv4() {
         return vec![network];
     }

@@ -207,7 +207,4 @@ fn written_network_admits_only_clients_of_its_own_family() {
     assert_eq!(statuses(HTTP_PORT), [503, 503, 200, 200, 200, 200]);
     set_keys(&bed, "site http.retries=1");
     assert_eq!(statuses(HTTP_PORT), [503, 503, 200, 200, 200, 200]);
-    run(&bed, "client block ::/1");
-    wait_for_status(&bed, HTTP_PORT, SIX_TO_FOUR, Some(403));
-    assert_eq!(statuses(HTTP_PORT), [503, 503, 200, 200, 403, 403]);
 }

@@ -31,7 +31,7 @@ pub(super) fn render_compression(out: &mut String, http: &Http) {
 ///
 /// `req.hdr_val` has only 32 bits, so the header is converted as text. With chunked encoding, `req.body_size` counts
 /// only the data that arrived with the headers. For HTTP/2, the proxy waits briefly for the body, because an early
-/// response would reset the stream, and curl would not show that response.
+/// response would reset the stream, and curl would not show that response. If the body stalls, the status is 408.
 pub(super) fn render_body_limit(out: &mut String, http: &Http) {
     let Some(limit) = http.max_body_bytes else { return };
     let _ = write!(

@@ -11,7 +11,6 @@ use tokio::sync::watch;
 
 use super::{RunningProxy, SupervisorThread, are_all_pointers_equal};
 use crate::proxy::blocked_clients::{BlockListInHaproxy, BlockedNetworks};
-use crate::proxy::network_patterns::parts_within_own_family;
 use crate::proxy::runtime_api::RuntimeApiSession;
 
 /// The blocks of the replicated state, and the lists that the processes have.
@@ -28,8 +27,7 @@ impl ClientBlocks {
     pub(super) fn update_from_state(&mut self, state: &State) {
         if !are_all_pointers_equal(self.blocks.iter(), state.client_blocks.iter()) {
             self.blocks.clone_from(&state.client_blocks);
-            let networks = self.blocks.iter().flat_map(|block| parts_within_own_family(block.network));
-            self.wanted = Arc::new(networks.collect());
+            self.wanted = Arc::new(self.blocks.iter().map(|block| block.network).collect());
         }
     }
 }
