@@ -411,7 +411,7 @@ INLINE void count_handshake_time(const unsigned char *data)
     key = doublings * STEPS_PER_DOUBLING + ticks;
     n = map_lookup(&handshake_times, &key);
     if (n)
-        *n += 1;
+        __sync_fetch_and_add(n, 1);
 }
 
 // Turns a segment into the next one of SYN, SYN-ACK and ACK, and then of the oldest connection's FINs
@@ -447,9 +447,9 @@ static __attribute__((noinline)) int advance_paced_connection(struct xdp_md *ctx
         if (data[SEQUENCE + 3] != LAST_ACK_SEQUENCE) {
             if (is_forwarded_ack(data))
                 count(ESTABLISHED);
-            if (++established > closing + setting(OPEN_CONNECTIONS)) {
+            if (__sync_fetch_and_add(&established, 1) >= closing + setting(OPEN_CONNECTIONS)) {
                 count(CLOSING);
-                return send_on_short_connection(data, closing++, FIN | ACK);
+                return send_on_short_connection(data, __sync_fetch_and_add(&closing, 1), FIN | ACK);
             }
         } else if (is_forwarded_ack(data)) {
             count(CLOSED);
@@ -459,7 +459,7 @@ static __attribute__((noinline)) int advance_paced_connection(struct xdp_md *ctx
     if (states[0].begun >= setting(CONNECTION_LIMIT))
         return XDP_DROP;
     count(STARTED);
-    send_on_short_connection(data, states[0].begun++, SYN);
+    send_on_short_connection(data, __sync_fetch_and_add(&states[0].begun, 1), SYN);
     if (setting(TIMES_HANDSHAKES))
         stamp_syn(data);
     return XDP_TX;

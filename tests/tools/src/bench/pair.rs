@@ -65,6 +65,10 @@ impl Pair {
     ) -> Result<(Pair, TrafficGenerator)> {
         let (kind, service_config) = service.config()?;
         let lab: Lab = Lab::build(&topology(true))?;
+        if settings.uses_two_cpus {
+            wire::add_queue_per_cpu(lab.host("ends"))?;
+            wire::add_queue_per_cpu(lab.host(OWNER))?;
+        }
         let mut generator: TrafficGenerator =
             TrafficGenerator::attach(lab.host("ends"), lab.host(OWNER), service.backends, settings)?;
         if kind != DataPathKind::Xdp {
@@ -127,7 +131,7 @@ impl Pair {
     }
 
     /// Returns the number of frames that found the veth ring full, in either direction.
-    pub(super) fn frames_lost_on_cable(&self) -> Result<u64> {
+    fn frames_lost_on_cable(&self) -> Result<u64> {
         Ok(transmit_drops(self.host())? + transmit_drops(self.0.lab.host("ends"))?)
     }
 

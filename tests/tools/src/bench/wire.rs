@@ -668,7 +668,7 @@ impl Drop for XdpGeneratorBenchmark {
 
 /// Gives the host's veth device two queues. CPU 0 sends on one queue and CPU 1 on the other. A
 /// frame then stays on its CPU, as with receive-side scaling on a NIC.
-fn add_queue_per_cpu(host: &Host) -> Result<()> {
+pub(super) fn add_queue_per_cpu(host: &Host) -> Result<()> {
     // Mount a new sysfs, because sysfs shows only the interfaces of the network namespace in which
     // it was mounted.
     let script = "ethtool --set-channels eth0 rx 2 tx 2

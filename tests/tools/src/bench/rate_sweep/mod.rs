@@ -10,6 +10,7 @@ mod clients;
 mod cpu_limit;
 
 use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -38,6 +39,9 @@ const CROSSING: [Phase; 2] = [
     Phase { rate: 20_000, duration: Duration::from_millis(400) },
 ];
 const CROSSING_CYCLES: usize = 3;
+/// The pause after a step above the threshold, so that every step starts with the engine scheduling.
+const REST: Duration = Duration::from_millis(1100);
+const THRESHOLD: u32 = 10_000;
 /// The forwarding CPU is saturated if it starts less than this share of a step's connections.
 const MIN_STARTED_SHARE: f64 = 0.95;
 
@@ -62,6 +66,7 @@ struct System {
     pair: Pair,
     clients: Clients,
     is_saturated: bool,
+    rests_until: Instant,
 }
 
 /// The result of one step on one system.
@@ -134,20 +139,31 @@ fn steps(duration: Duration) -> Vec<Step> {
 impl System {
     fn start(name: &str, binary: &Path, forwarder: Forwarder) -> Result<System> {
         let service: PairService<'_> = PairService { forwarder, backends: &all_backends(), timeout: None };
+        // In a shared veth queue, a backlog that the engine sends at once would push the other CPU's frames out.
         let settings: GeneratorSettings =
-            forwarder.generator_settings(TrafficLoad::NewConnections, CpuLayout::ForwardOnCpuZero);
+            forwarder.generator_settings(TrafficLoad::NewConnections, CpuLayout::TwoCpus);
         let (pair, generator) = Pair::start(binary, service, settings)?;
         pair.pids().into_iter().try_for_each(keep_off_first_cpu)?;
-        Ok(System { name: name.to_owned(), pair, clients: Clients::new(generator)?, is_saturated: false })
+        Ok(System {
+            name: name.to_owned(),
+            pair,
+            clients: Clients::new(generator)?,
+            is_saturated: false,
+            rests_until: Instant::now(),
+        })
     }
 
     fn measure(&mut self, step: &Step) -> Result<Measurement> {
+        thread::sleep(self.rests_until.saturating_duration_since(Instant::now()));
         let [owner, standby, _] = self.pair.pids();
         let limit: Option<CpuLimit> = step.is_cpu_limited.then(|| CpuLimit::new(owner, LIMITED_CPU_PERCENT));
         let before: [Duration; 2] = [cpu_time(&[owner])?, cpu_time(&[standby])?];
         let start: Instant = Instant::now();
         let outcome: Outcome = self.clients.run(self.pair.host(), &step.phases)?;
         let used: [Duration; 2] = [cpu_time(&[owner])? - before[0], cpu_time(&[standby])? - before[1]];
+        if step.phases.iter().any(|phase| phase.rate > THRESHOLD) {
+            self.rests_until = Instant::now() + REST;
+        }
         Ok(Measurement {
             outcome,
             cpu_shares: used.map(|time| time.div_duration_f64(start.elapsed())),
