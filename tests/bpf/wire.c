@@ -456,10 +456,11 @@ static __attribute__((noinline)) int advance_paced_connection(struct xdp_md *ctx
         }
         break;
     }
-    if (states[0].begun >= setting(CONNECTION_LIMIT))
+    // Only the first CPU starts connections, so that the load does not follow the engine to the second one.
+    if (state_index() || states[0].begun >= setting(CONNECTION_LIMIT))
         return XDP_DROP;
     count(STARTED);
-    send_on_short_connection(data, __sync_fetch_and_add(&states[0].begun, 1), SYN);
+    send_on_short_connection(data, states[0].begun++, SYN);
     if (setting(TIMES_HANDSHAKES))
         stamp_syn(data);
     return XDP_TX;

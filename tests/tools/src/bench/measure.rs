@@ -128,9 +128,20 @@ pub(super) fn pin_to_cpus(cpus: Range<usize>) -> Result<()> {
 pub(super) fn keep_off_first_cpu(pid: i32) -> Result<()> {
     let mut cpus = sched_getaffinity(Pid::from_raw(pid))?;
     cpus.unset(0)?;
+    move_threads(pid, &cpus)
+}
+
+/// Moves the threads of a process to the CPU that forwards.
+pub(super) fn keep_on_first_cpu(pid: i32) -> Result<()> {
+    let mut cpus: CpuSet = CpuSet::new();
+    cpus.set(0)?;
+    move_threads(pid, &cpus)
+}
+
+fn move_threads(pid: i32, cpus: &CpuSet) -> Result<()> {
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         let thread = Pid::from_raw(task?.file_name().to_string_lossy().parse()?);
-        match sched_setaffinity(thread, &cpus) {
+        match sched_setaffinity(thread, cpus) {
             // The thread has ended.
             Ok(()) | Err(nix::Error::ESRCH) => {}
             Err(error) => return Err(error).context("failed to move a daemon: the benchmark needs two CPUs"),

@@ -168,9 +168,9 @@ Benchmarks:
 - `pair_packets`, `pair_connections`: `wire_packets` and `wire_connections` through the daemons of two
   balancers and a witness, which may use both CPUs. The other `wire_*` results have no daemon and no standby.
 - `rate_sweep`: a pair gets a fixed number of new connections a second, which close with FINs after at least
-  0.2 s. `crossing` alternates between 5 000 and 20 000. In `…_cpu_limited`, the owner's daemon gets a fifth
-  of a CPU. A wait is the time from a SYN to its SYN-ACK. Below saturation, a lost segment or a wait of more
-  than 0.2 s fails the benchmark.
+  0.2 s. `crossing` alternates between 5 000 and 20 000. In `…_cpu_20` and `…_cpu_50`, the owner's daemon
+  gets that percentage of a CPU. A wait is the time from a SYN to its SYN-ACK. Below saturation, a lost segment
+  or a wait of more than 0.2 s fails the benchmark. `crossing_cpu_20` overloads the daemon, and is only reported.
 - `wire_udp_flows`: the same with tracked UDP flows of one request and one reply, which expire after 1 s.
 - `connection_cost`: CPU time per `nat` connection that closes with two FINs, in a steady state in
   which connections expire as fast as they are opened. `kernel` includes the generator and all kernel

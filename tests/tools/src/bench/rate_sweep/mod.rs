@@ -2,7 +2,8 @@
 //!
 //! With a standby, the engine schedules `round_robin` and `least_conn` below 10,000 connections a second, and
 //! the eBPF program above that (`packet/bpf/schedule.h`). Further steps therefore cross that threshold
-//! repeatedly, and give the owner's daemon only a share of a CPU. All daemons run on the second CPU.
+//! repeatedly, and give the owner's daemon only a share of a CPU. That daemon has the second CPU to
+//! itself, as on a balancer of its own. The other nodes share the first CPU with the generator.
 
 mod clients;
 #[expect(clippy::unwrap_used, reason = "the system tests share this file")]
@@ -21,7 +22,7 @@ use self::clients::{Clients, MAX_WAIT, Outcome, Phase};
 use self::cpu_limit::CpuLimit;
 use super::generator::{GeneratorSettings, all_backends};
 use super::idle::cpu_time;
-use super::measure::keep_off_first_cpu;
+use super::measure::{keep_off_first_cpu, keep_on_first_cpu};
 use super::pair::{Binaries, Pair, PairService};
 use super::report::BenchResult;
 use super::wire::{CpuLayout, Forwarder, STATEFUL_SCHEDULERS, TrafficLoad};
@@ -30,9 +31,10 @@ use super::wire::{CpuLayout, Forwarder, STATEFUL_SCHEDULERS, TrafficLoad};
 pub const METRIC_PREFIX: &str = "rate_sweep";
 /// The new connections per second. The last rate is just below the daemon's fixed limit.
 const RATES: [u32; 9] = [100, 1000, 5000, 9000, 15_000, 50_000, 100_000, 200_000, 400_000];
-/// The share of a CPU that a limited daemon gets, and the rates that it is offered.
-const LIMITED_CPU_PERCENT: u64 = 20;
-const LIMITED_RATES: [u32; 4] = [1000, 5000, 9000, 15_000];
+/// The shares of a CPU that a limited daemon gets, in percent.
+const HALF_A_CPU: u64 = 50;
+const FIFTH_OF_A_CPU: u64 = 20;
+const LIMITED_RATES: [u32; 3] = [1000, 5000, 9000];
 /// One cycle around the threshold. The engine takes over again a second after the rate has fallen.
 const CROSSING: [Phase; 2] = [
     Phase { rate: 5000, duration: Duration::from_millis(1200) },
@@ -57,7 +59,23 @@ pub struct SweepReport {
 struct Step {
     name: String,
     phases: Vec<Phase>,
-    is_cpu_limited: bool,
+    /// The share of a CPU that the owner's daemon gets, unless it has no limit.
+    cpu_percent: Option<u64>,
+}
+
+impl Step {
+    fn duration(&self) -> Duration {
+        self.phases.iter().map(|phase| phase.duration).sum()
+    }
+
+    fn exceeds_threshold(&self) -> bool {
+        self.phases.iter().any(|phase| phase.rate > THRESHOLD)
+    }
+
+    /// A fifth of a CPU saturates the engine near the threshold, so such a step only shows what an overload does.
+    fn overloads_daemon(&self) -> bool {
+        self.cpu_percent == Some(FIFTH_OF_A_CPU) && self.exceeds_threshold()
+    }
 }
 
 /// A pair and its clients.
@@ -100,7 +118,7 @@ pub fn sweep_rates(
                 report.results.extend(measured.results(&name, &step)?);
                 let Some(fault) = system.judge(&name, &step, &measured.outcome)? else { continue };
                 println!("{fault}");
-                report.faults.extend((index == 0).then_some(fault));
+                report.faults.extend((index == 0 && !step.overloads_daemon()).then_some(fault));
             }
         }
     }
@@ -121,18 +139,17 @@ fn forwarders() -> Vec<Forwarder> {
 
 /// Returns the steps. The rates that may saturate a system come last, because they end its sweep.
 fn steps(duration: Duration) -> Vec<Step> {
-    let step = |name: &str, phases: Vec<Phase>, is_cpu_limited: bool| {
-        let suffix: &str = if is_cpu_limited { "_cpu_limited" } else { "" };
-        Step { name: format!("{name}{suffix}"), phases, is_cpu_limited }
+    let step = |name: &str, phases: Vec<Phase>, cpu_percent: Option<u64>| {
+        let suffix: String = cpu_percent.map(|percent| format!("_cpu_{percent}")).unwrap_or_default();
+        Step { name: format!("{name}{suffix}"), phases, cpu_percent }
     };
-    let constant =
-        |rate: u32, is_limited: bool| step(&rate.to_string(), vec![Phase { rate, duration }], is_limited);
+    let constant = |rate: u32, cpu: Option<u64>| step(&rate.to_string(), vec![Phase { rate, duration }], cpu);
+    let crossing = |cpu: Option<u64>| step("crossing", CROSSING.repeat(CROSSING_CYCLES), cpu);
     let (low, high) = RATES.split_at(RATES.partition_point(|rate| *rate < CROSSING[1].rate));
-    let mut steps: Vec<Step> = low.iter().map(|rate| constant(*rate, false)).collect();
-    steps.push(step("crossing", CROSSING.repeat(CROSSING_CYCLES), false));
-    steps.extend(LIMITED_RATES.map(|rate| constant(rate, true)));
-    steps.push(step("crossing", CROSSING.repeat(CROSSING_CYCLES), true));
-    steps.extend(high.iter().map(|rate| constant(*rate, false)));
+    let mut steps: Vec<Step> = low.iter().map(|rate| constant(*rate, None)).collect();
+    steps.extend(LIMITED_RATES.map(|rate| constant(rate, Some(FIFTH_OF_A_CPU))));
+    steps.extend([None, Some(HALF_A_CPU), Some(FIFTH_OF_A_CPU)].map(crossing));
+    steps.extend(high.iter().map(|rate| constant(*rate, None)));
     steps
 }
 
@@ -143,7 +160,10 @@ impl System {
         let settings: GeneratorSettings =
             forwarder.generator_settings(TrafficLoad::NewConnections, CpuLayout::TwoCpus);
         let (pair, generator) = Pair::start(binary, service, settings)?;
-        pair.pids().into_iter().try_for_each(keep_off_first_cpu)?;
+        let [owner, standby, witness] = pair.pids();
+        keep_off_first_cpu(owner)?;
+        keep_on_first_cpu(standby)?;
+        keep_on_first_cpu(witness)?;
         Ok(System {
             name: name.to_owned(),
             pair,
@@ -156,17 +176,16 @@ impl System {
     fn measure(&mut self, step: &Step) -> Result<Measurement> {
         thread::sleep(self.rests_until.saturating_duration_since(Instant::now()));
         let [owner, standby, _] = self.pair.pids();
-        let limit: Option<CpuLimit> = step.is_cpu_limited.then(|| CpuLimit::new(owner, LIMITED_CPU_PERCENT));
+        let limit: Option<CpuLimit> = step.cpu_percent.map(|percent| CpuLimit::new(owner, percent));
         let before: [Duration; 2] = [cpu_time(&[owner])?, cpu_time(&[standby])?];
-        let start: Instant = Instant::now();
         let outcome: Outcome = self.clients.run(self.pair.host(), &step.phases)?;
         let used: [Duration; 2] = [cpu_time(&[owner])? - before[0], cpu_time(&[standby])? - before[1]];
-        if step.phases.iter().any(|phase| phase.rate > THRESHOLD) {
+        if step.exceeds_threshold() {
             self.rests_until = Instant::now() + REST;
         }
         Ok(Measurement {
             outcome,
-            cpu_shares: used.map(|time| time.div_duration_f64(start.elapsed())),
+            cpu_shares: used.map(|time| time.div_duration_f64(step.duration())),
             throttled_percent: limit.as_ref().map(CpuLimit::throttled_percent),
         })
     }
@@ -194,9 +213,8 @@ impl System {
 
 impl Measurement {
     fn results(&self, name: &str, step: &Step) -> Result<Vec<BenchResult>> {
-        let duration: Duration = step.phases.iter().map(|phase| phase.duration).sum();
         let mut values: Vec<(&str, &'static str, f64)> = vec![
-            ("rate", "connections/s", self.outcome.started as f64 / duration.as_secs_f64()),
+            ("rate", "connections/s", self.outcome.started as f64 / step.duration().as_secs_f64()),
             ("failed", "connections", self.outcome.failed as f64),
             ("owner", "% of a CPU", self.cpu_shares[0] * 100.0),
             ("standby", "% of a CPU", self.cpu_shares[1] * 100.0),
