@@ -249,8 +249,6 @@ fn format_update(response: &AddressListChangeResponse, is_dry_run: bool) -> Stri
     } else if list.uses.is_empty() {
         let _ =
             writeln!(text, "No service uses the list. Name it as \"@{}\" in a key such as allow.", list.name);
-    } else if response.changed {
-        text += "The balancers apply the list in the background. A large list takes a few seconds.\n";
     }
     text
 }
