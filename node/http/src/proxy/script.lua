@@ -209,21 +209,27 @@ function Queue:time_until_close(txn, message)
   return time < 0x80000000 and time or nil
 end
 
+-- HAProxy can repeat a request only if the filter has released it before it is sent. The filter therefore holds only
+-- requests that must wait, and releases them when their turn has come.
 function Queue:http_end(txn, message)
   if message:is_resp() then return filter.CONTINUE end
   -- A filter cannot cancel its timer, and HAProxy 3 loops on a timer that expires after the filter has finished.
   filter.wake_time(self.lifetime_ms)
   if txn.f:bc_dst() then return filter.CONTINUE end
-  local now = now_ms()
+  local service = txn.f:be_name()
+  if not self.completed and txn.f:queue(service) == 0 and txn.f:be_conn_free(service) ~= 0 then return filter.CONTINUE end
+  local now, now_us = now_ms(), core.now().usec
   self.completed = self.completed or now
-  -- An early call may mean that the request has been given a backend's free slot. HAProxy would not pass that slot on
-  -- if the request ended before it has used it.
-  if self.next_check and now < self.next_check then
-    filter.wake_time(math.min(self.next_check - now, MAX_QUEUE_PAUSE))
+  -- An early call on an open connection is a repeated one, or means that the request has been given a free slot.
+  -- HAProxy would not pass that slot on if the request ended now.
+  if self.next_check and now < self.next_check and message.channel:may_recv() then
+    if now_us ~= self.checked_us then return filter.CONTINUE end
+    filter.wake_time(self.next_check - now)
     return filter.WAIT
   end
   local time = self:time_until_close(txn, message)
-  if time and time < self.half_close_ms then return filter.CONTINUE end
+  -- An HTTP/2 client must keep sending while it receives, so it does not half-close.
+  if time and time < self.half_close_ms and txn.f:fc_http_major() < 2 then return filter.CONTINUE end
   if time then
     txn:set_var("txn.rejected_by", ABANDONED)
     return filter.ERROR
@@ -231,9 +237,9 @@ function Queue:http_end(txn, message)
   local pause = NOTICEABLE_QUEUE_TIME
   if now - self.completed >= NOTICEABLE_QUEUE_TIME then
     txn:set_var(self.variable, os.time())
-    pause = math.max(MIN_QUEUE_PAUSE, math.min(txn.f:queue(txn.f:be_name()) // 2, MAX_QUEUE_PAUSE))
+    pause = math.max(MIN_QUEUE_PAUSE, math.min(txn.f:queue(service) // 2, MAX_QUEUE_PAUSE))
   end
-  self.next_check = now + pause
+  self.next_check, self.checked_us = now + pause, now_us
   filter.wake_time(pause)
   return filter.WAIT
 end

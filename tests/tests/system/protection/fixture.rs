@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -71,10 +72,14 @@ fn config(lab: &Lab, sites: &[Site]) -> ClusterConfigBuilder {
 
 fn behaviour(releases: Releases) -> Behaviour {
     let worker = Mutex::new(());
+    let has_closed = AtomicBool::new(false);
     Behaviour::http(move |request| {
         if request.path() == "/events" {
             let head = Reply::raw(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n");
             return head.then(|connection| connection.read_until_closed().map(drop));
+        }
+        if request.path() == "/closes-every-second-time" && !has_closed.fetch_not(Ordering::SeqCst) {
+            return Reply::close();
         }
         if request.path().starts_with("/hold") {
             let count = releases.0.lock().unwrap();

@@ -38,10 +38,12 @@ fn serve_queue(sites: &Sites, at: SocketAddr) -> usize {
         .client(at, VISITOR)
         .open_with(b"POST /stays HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")
         .unwrap();
-    // This HTTP/2 client closes its connection when its time is over.
-    let mut command = Command::new("nghttp");
-    command.args(["--timeout", &format!("{}ms", PATIENCE.as_millis()), &format!("http://{at}/left")]);
-    sites.bed.client().run_in_namespace(|| command.output()).unwrap();
+    // These HTTP/2 clients close their connections when their time is over. The first one is as quick as a half-close.
+    for patience in [PATIENCE / 5, PATIENCE] {
+        let mut command = Command::new("nghttp");
+        command.args(["--timeout", &format!("{}ms", patience.as_millis()), &format!("http://{at}/left")]);
+        sites.bed.client().run_in_namespace(|| command.output()).unwrap();
+    }
     upload.send("b").unwrap();
     upload.socket().shutdown(Shutdown::Write).unwrap();
     staying.push(upload);
@@ -90,6 +92,14 @@ fn queue_drops_visitors_who_have_left_and_serves_clients_that_half_close() {
         (failures.matches("client_gave_up").count() >= 10).then_some(()).ok_or(failures)
     })
     .unwrap();
+}
+
+#[test]
+fn safe_request_that_has_not_waited_is_repeated() {
+    let sites = Sites::start(&[CROWDED]);
+    let request: Request = Request::get("/closes-every-second-time");
+    assert_eq!(sites.count_served(sites.address_of(CROWDED), VISITOR, &request, 5), 5);
+    assert_eq!(sites.count_requests("/closes-every-second-time"), 10);
 }
 
 #[test]
