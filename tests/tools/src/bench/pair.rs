@@ -24,6 +24,8 @@ pub(super) const OWNER: &str = "lb1";
 pub(super) const STANDBY: &str = "lb2";
 const WITNESS: &str = "wit";
 const METRICS_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9177);
+/// The backends' gateway in mode `nat-transparent`.
+const INSIDE_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 151));
 const ADDRESS_LIST_NAME: &str = "clients";
 
 /// The builds of `komainu` that take turns.
@@ -233,6 +235,7 @@ fn cluster_config(service: Service) -> ClusterConfigBuilder {
     let group = Group {
         name: GROUP_NAME.to_owned(),
         vips: vec![VIP.into()],
+        inside_vips: (service.mode == "nat-transparent").then_some(INSIDE_VIP).into_iter().collect(),
         snat_addresses: vec![SNAT_ADDRESS],
         preferred_owner: Some(OWNER.to_owned()),
         ..Group::default()
