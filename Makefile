@@ -189,7 +189,7 @@ vm-bench: ## compare throughput with IPVS and an nftables flowtable inside a QEM
 	cargo build --release --package komainu-node --package komainu-tools --bin bench --bin vm
 	$(AS_ROOT) target/release/vm --bench target/release/bench --rounds 3 $(ARGS)
 
-http-bench: ## compare websites with an ordinary HAProxy and nginx; test 1000 open connections and 1000 host names; ARGS='--only speed --baseline PATH', ARGS='--rows HTTP/2 --rows xdp'
+http-bench: ## compare websites with HAProxy, nginx, Caddy and Traefik; test 1000 open connections and 1000 host names; ARGS='--only speed --baseline PATH', ARGS='--rows HTTP/2 --rows xdp', ARGS='--only browser'
 	@deploy/setup.sh bench
 	$(BUILD_RELEASE) --bin http_bench
 	$(AS_ROOT) $(if $(KOMAINU_BIN),env KOMAINU_BIN=$(KOMAINU_BIN)) target/release/http_bench $(ARGS)

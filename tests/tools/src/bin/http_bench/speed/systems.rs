@@ -143,7 +143,8 @@ impl System {
 }
 
 /// Returns a site whose only purpose is to start both proxies. If the standby's proxy is the first to come up,
-/// the existing listeners stay in a weight transition for an hour, in which each new connection costs more.
+/// the existing listeners stay in a weight transition for an hour, as after a failover. The engine then schedules
+/// their new connections, so the results would depend on the order of the start.
 fn placeholder_config(lab: &Lab) -> ClusterConfigBuilder {
     let site: Service = Service {
         address: (vip(0), PLACEHOLDER_PORT).into(),
