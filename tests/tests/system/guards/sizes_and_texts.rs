@@ -48,18 +48,19 @@ fn body_limit_holds_for_every_announced_length() {
         accepted.dedup();
         assert_eq!(accepted, ["1048576", "3221225472"], "{version}");
     }
-    // Once data has arrived, HAProxy knows the size of an HTTP/2 body, and curl sends data despite `Expect`.
-    assert_eq!(status_after_http2_head(&sites, "small", 1 << 20), "200");
+    // If a small frame of data arrives with the head, `req.body_size` is only the size of that frame.
+    assert_eq!(status_after_first_byte(&sites, "small", 1 << 20), "200");
     for (site, length) in [("small", 3 << 30), ("small", (1 << 32) + 5), ("large", 1 << 33)] {
-        // The proxy waits a second for the body before it rejects the request, so the status is that of a timeout.
-        assert_eq!(status_after_http2_head(&sites, site, length), "408", "{site} {length}");
+        // The proxy waits a second for more data before it rejects the request, so the status is that of a timeout.
+        assert_eq!(status_after_first_byte(&sites, site, length), "408", "{site} {length}");
     }
     assert_eq!(*arrived.lock().unwrap(), ["1048576"]);
 }
 
-/// Announces an upload in HTTP/2, sends none of its body, and returns the status of the response.
-fn status_after_http2_head(sites: &Sites, site: &str, length: u64) -> String {
+/// Announces an upload in HTTP/2, sends one byte of its body, and returns the status of the response.
+fn status_after_first_byte(sites: &Sites, site: &str, length: u64) -> String {
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const DATA_FRAME: &[u8] = b"\0\0\x01\0\0\0\0\0\x01a";
     const HEADERS: u8 = 1;
     const END_HEADERS: u8 = 4;
     let host = format!("{site}.example");
@@ -77,7 +78,8 @@ fn status_after_http2_head(sites: &Sites, site: &str, length: u64) -> String {
     .concat();
     let frame_header = [0, 0, fields.len() as u8, HEADERS, END_HEADERS, 0, 0, 0, 1];
     let client = sites.bed.vip_client(443).tls(&Arc::new(settings), &host).timeout(Duration::from_secs(10));
-    let mut connection = client.open_with(&[PREFACE_AND_SETTINGS, &frame_header, &fields].concat()).unwrap();
+    let mut connection =
+        client.open_with(&[PREFACE_AND_SETTINGS, &frame_header, &fields, DATA_FRAME].concat()).unwrap();
     let read_frame = |_| {
         let mut header = [0; 9];
         connection.read_exact(&mut header).unwrap();
