@@ -78,8 +78,9 @@ mod tests {
     /// Returns the rates of eight seconds in which the services have these numbers of requests.
     fn rates(mut per_service: u32, requests: &[u32]) -> Vec<u32> {
         let mut step = || {
-            let total = requests.iter().map(|count| count / (count / per_service + 1)).sum();
-            per_service = next_rate(per_service, total);
+            let samples = |count: &u32| f64::from(*count) / f64::from(count / per_service + 1);
+            let total: f64 = requests.iter().map(samples).sum();
+            per_service = next_rate(per_service, total as u32);
             per_service
         };
         (0..8).map(|_| step()).collect()
