@@ -4,7 +4,7 @@
 //! data_dir/lock                 locked while a process uses the directory
 //! data_dir/reserve              disk space that is set aside for writes to a full disk
 //! data_dir/store/log/           sled: Raft ID, hard state, log entries, snapshot reference
-//! data_dir/store/snapshot-<n>   snapshots; only the one that the log refers to counts
+//! data_dir/store/snapshot-<n>   snapshots; the log refers to the valid file
 //! data_dir/store/written        sequence number of the latest synced write
 //! data_dir/store/node           ID of the node that created the store, readable without the lock
 //! data_dir/store/release        version that last used the store, for an older release's error

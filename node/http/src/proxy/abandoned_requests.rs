@@ -5,8 +5,8 @@
 //! waits. The daemon therefore asks the kernel when each connection was closed, and writes these times into a stick
 //! table. The filter in `script.lua` drops a queued request if its connection was closed well after the request.
 //!
-//! If a request ends just after HAProxy has given it a free slot, that slot is offered to nobody else, and the queue
-//! stalls until another request completes. The filter avoids that moment, and the daemon restarts the queues regularly.
+//! If a request ends just after HAProxy has assigned it a free slot, HAProxy does not reassign the slot. The queue then
+//! stalls until another request completes. The filter avoids this race, and the daemon restarts the queues regularly.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
