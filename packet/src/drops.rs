@@ -118,6 +118,8 @@ reasons! {
     ProbeRefused = "probe_refused",
     /// A new connection was refused, because its service is in maintenance.
     Maintenance = "maintenance",
+    /// A SYN was a copy of one that has just been forwarded. No client is affected.
+    DuplicateSyn = "duplicate_syn",
 }
 
 /// The frames that found no room in the queue to the engine. The data path counts them, and not the engine.

@@ -606,6 +606,7 @@ impl Pipeline {
         }
         match self.insert_flow(cx, index, chosen, key, first_packet, egress) {
             Ok(id) => Ok(Some(id)),
+            Err(Reason::DuplicateSyn) => Err(Reason::DuplicateSyn),
             Err(_) if chosen.tracking_requirement == FlowTracking::Optional && !bound => {
                 self.counters.count_event(Event::FlowNotRemembered);
                 Ok(None)
@@ -664,6 +665,12 @@ impl Pipeline {
         let inserted = self.flows.flow_table.insert(new, now).map_err(|_| Reason::FlowTableFull)?;
         if let Some(evicted) = &inserted.evicted {
             self.flows.unregister_evicted_flow(evicted, &mut self.counters, now);
+        }
+        // The eBPF program has sent a copy of this SYN to a backend of its own choice. Its event restores that flow.
+        if inserted.has_replaced_unreported_flow && segment == SegmentKind::Syn {
+            self.flows.register_and_sync_flow(inserted.flow_id, now);
+            self.flows.remove_flow(inserted.flow_id);
+            return Err(Reason::DuplicateSyn);
         }
         if service.persistence.is_some() {
             let reassign = chosen.is_diverted

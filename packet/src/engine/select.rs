@@ -158,6 +158,7 @@ impl BackendSelector {
                         return result;
                     }
                 }
+                SynRoute::Duplicate => return Err(Reason::DuplicateSyn.into()),
                 SynRoute::NewFlow => flows.remove_flow(id),
                 SynRoute::Schedule => contested_flow = Some(id),
                 SynRoute::ToBackend(backend) => {

@@ -23,7 +23,7 @@ pub use self::info::{FlowFilter, FlowInfo, FlowTrace};
 pub use self::key::{BackendKey, FlowKey};
 pub use self::marks::FlowMarks;
 pub use self::origin::{FlowOrigin, Position, Segment, SynEffect, SynRelation};
-pub use self::shared::{RecordPredicate, SharedFlowTable, SnatReservation};
+pub use self::shared::{Publication, RecordPredicate, SharedFlowTable, SnatReservation};
 pub(crate) use self::state::encoded_state_after_handshake;
 pub use self::state::{
     CLOSED_TIMEOUT, Direction, HALF_CLOSED_TIMEOUT, IdleTimeouts, MAX_CONNECTION_RESET_DURATION,

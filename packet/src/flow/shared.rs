@@ -29,9 +29,8 @@ pub trait SharedFlowTable: Debug + Send {
     fn write_unpublished(&mut self, id: FlowId, flow: &Flow);
 
     /// Writes a flow into its record and publishes it. Flows with the same keys are removed, unless
-    /// they are tracked by the engine. Returns `false`, and leaves the record unpublished, if the index
-    /// is full.
-    fn publish(&mut self, id: FlowId, flow: &Flow, is_tracked: RecordPredicate<'_>) -> bool;
+    /// they are tracked by the engine.
+    fn publish(&mut self, id: FlowId, flow: &Flow, is_tracked: RecordPredicate<'_>) -> Publication;
 
     /// Writes a published flow's new state.
     fn update(&mut self, id: FlowId, entry: &FlowEntry);
@@ -77,6 +76,17 @@ pub trait SharedFlowTable: Debug + Send {
     /// Starts loading everything that the insertion of `new_keys`, and the insertion or update of
     /// `backend_keys`, touches into the CPU cache. Passes the records that will be used to `each`.
     fn prefetch_keys(&self, _new_keys: &[FlowKey], _backend_keys: &[BackendKey], _each: &dyn Fn(FlowId)) {}
+}
+
+/// Result of publishing a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Publication {
+    /// The eBPF program can find the flow.
+    Published,
+    /// The flow has replaced one of the same client, which the eBPF program has created and not yet reported.
+    ReplacedUnreportedFlow,
+    /// The record stays unpublished, for example because the index is full.
+    Unpublished,
 }
 
 /// Result of reserving a SNAT binding.

@@ -9,6 +9,7 @@ use super::entry::{Flow, FlowEntry, FlowId, NewFlow, STATE_VERSION_MODULUS, Stat
 use super::marks::FlowMarks;
 use super::origin::{FlowOrigin, Position, Segment};
 use super::queues::EvictionQueues;
+use super::shared::Publication;
 use super::slab::FlowSlab;
 use super::snat_pools::{NO_POOL, SnatPools};
 use super::state::{
@@ -25,6 +26,8 @@ pub struct InsertOutcome {
     pub flow_id: FlowId,
     /// The unconfirmed flow that was evicted for the new entry, if any.
     pub evicted: Option<Flow>,
+    /// Whether the eBPF program has created a flow with the same key at the same time.
+    pub has_replaced_unreported_flow: bool,
 }
 
 /// What happened to a flow when its idle timer expired.
@@ -195,8 +198,9 @@ impl FlowTable {
             flow_id,
             if state.state == State::Udp { FlowOrigin::at_time(now) } else { new.origin },
         );
-        self.store_keys(flow_id, new.key, new.backend_key);
-        Ok(InsertOutcome { flow_id, evicted })
+        let publication: Publication = self.store_keys(flow_id, new.key, new.backend_key);
+        let has_replaced_unreported_flow: bool = publication == Publication::ReplacedUnreportedFlow;
+        Ok(InsertOutcome { flow_id, evicted, has_replaced_unreported_flow })
     }
 
     /// Returns the flow that has to make room for a new flow in this state, if any.

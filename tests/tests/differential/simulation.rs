@@ -62,6 +62,7 @@ pub struct Simulation {
     plan_revision: u64,
     admissions: HashMap<u32, Admission>,
     forwarded_packets: Vec<ForwardedPacket>,
+    clients_with_data_in_syn: BTreeSet<SocketAddr>,
     /// The generation of each backend state slot. When a slot gets a new generation, its eBPF
     /// counters are reset.
     backend_generations: HashMap<u32, u32>,
@@ -137,6 +138,7 @@ impl Simulation {
             plan_revision: 0,
             admissions: HashMap::new(),
             forwarded_packets: Vec::new(),
+            clients_with_data_in_syn: BTreeSet::new(),
             backend_generations: HashMap::new(),
             seed: 0,
             frame_count: 0,
@@ -289,6 +291,13 @@ impl Simulation {
             self.maps.set_xdp_generic(port, generic_port == Some(port));
         }
         let facts_before = self.flow_state_for_frame(&frame.bytes);
+        // Only an engine that shares a flow with the program drops a duplicate of its SYN with data, because
+        // only then can the duplicate be overtaken. The engine's own tests and the bad links cover that rule.
+        let sender = slow_path_rules::sender_of_syn_with_data(&frame.bytes);
+        let is_repeated = sender.is_some_and(|client| !self.clients_with_data_in_syn.insert(client));
+        if is_repeated && facts_before.is_offloaded_to_ebpf {
+            return;
+        }
         // Do not send GSO packets to tunnel services. `BPF_PROG_TEST_RUN` cannot set the GSO type,
         // and without it the kernel refuses to encapsulate the packet.
         if matches!(facts_before.mode_and_direction, Some((Mode::Tunnel(_), _))) {

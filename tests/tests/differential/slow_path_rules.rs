@@ -1,6 +1,8 @@
 //! Rules for which frames the eBPF program may pass (punt) to the user-space engine. Punting any
 //! other frame fails the test, even if the final result is the same.
 
+use std::net::SocketAddr;
+
 use komainu_packet::drops::Reason;
 use komainu_packet::engine::Verdict;
 use komainu_packet::lane::kernel::abi::{Punt, is_vip_probe};
@@ -162,6 +164,14 @@ fn lacks_tcp_control_flags(ip: Option<&ParsedIpHeaders>) -> bool {
 /// Returns whether the frame would create a flow if none exists.
 pub fn starts_flow(frame: &[u8]) -> bool {
     matches!(dissect(frame).map(|d| d.network_layer), Ok(NetworkLayer::Ip(ip)) if is_syn_or_datagram(Some(&ip)))
+}
+
+/// Returns the source of the frame if it is a SYN with data.
+pub fn sender_of_syn_with_data(frame: &[u8]) -> Option<SocketAddr> {
+    let NetworkLayer::Ip(ip) = dissect(frame).ok()?.network_layer else { return None };
+    let Transport::Tcp { src_port, flags, header_len, .. } = ip.transport else { return None };
+    let has_data = ip.end_offset > ip.l4_offset + header_len;
+    (flags.is_initial_syn() && has_data).then_some(SocketAddr::new(ip.src, src_port))
 }
 
 /// Returns whether the packet is a SYN without RST, or a UDP datagram.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{Attempt, ClientSyn};
 use crate::engine::flow_tracker::FlowTracker;
+use crate::engine::redispatch::MIN_SYN_RETRANSMISSION_TIME;
 use crate::flow::{FlowEntry, FlowId, Position, Segment, State, SynEffect, SynRelation};
 use crate::plan::Mode;
 use crate::tables::Service;
@@ -21,6 +22,8 @@ const INSISTENT_SYN_COPIES: u8 = 2;
 pub(crate) enum SynRoute {
     /// Treat the SYN as a segment of the flow.
     WithFlow,
+    /// Drop the SYN.
+    Duplicate,
     /// Remove the flow, and schedule the SYN.
     NewFlow,
     /// Contest the flow, and schedule the SYN.
@@ -38,6 +41,7 @@ impl FlowTracker {
         }
         let relation = self.flow_table.origin(id).relation_to_syn(syn.seq);
         match flow.effect_of_syn(relation, syn.payload_len > 0) {
+            SynEffect::Repeats if self.may_run_request_again(id, syn, now) => return SynRoute::Duplicate,
             SynEffect::Repeats => return SynRoute::WithFlow,
             // In a contest, another SYN may already have started a connection, which a new flow would not know.
             SynEffect::Reopens if !flow.is_contested() => return SynRoute::NewFlow,
@@ -79,6 +83,17 @@ impl FlowTracker {
             return SynRoute::ToBackend(old_index);
         }
         SynRoute::Schedule
+    }
+
+    /// Returns whether a repeated SYN is a duplicate with data. The eBPF program forwards the connection's other
+    /// packets meanwhile, so the duplicate could reach the backend after the connection has ended.
+    fn may_run_request_again(&self, id: FlowId, syn: ClientSyn, now: BootTime) -> bool {
+        let flow: &FlowEntry = self.flow_table.get(id);
+        let silence: Duration = now.since(self.flow_table.last_packet_at(id));
+        syn.payload_len > 0
+            && flow.is_offloaded()
+            && flow.marks().has_data_in_syn()
+            && silence < MIN_SYN_RETRANSMISSION_TIME
     }
 
     /// Returns whether a flow is closed, and has been silent for so long that any SYN is a new one.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::engine::FlowCache;
 use crate::flow::{
-    BackendKey, Flow, FlowEntry, FlowId, FlowKey, FlowOrigin, RecordPredicate, SharedFlowTable,
+    BackendKey, Flow, FlowEntry, FlowId, FlowKey, FlowOrigin, Publication, RecordPredicate, SharedFlowTable,
     SnatReservation,
 };
 use crate::time::BootTime;
@@ -98,11 +98,12 @@ impl SharedFlowTable for MockEbpfProgram {
         self.table().put(id, record_of(flow, false));
     }
 
-    fn publish(&mut self, id: FlowId, flow: &Flow, is_tracked: RecordPredicate<'_>) -> bool {
+    fn publish(&mut self, id: FlowId, flow: &Flow, is_tracked: RecordPredicate<'_>) -> Publication {
         let mut table = self.table();
         if table.is_index_full {
-            return false;
+            return Publication::Unpublished;
         }
+        let has_replaced = table.by_key.get(&flow.key()).is_some_and(|other| *other != id);
         let by_binding = flow.backend_key().and_then(|key| table.by_binding.get(&key).copied());
         let others: HashSet<FlowId> =
             table.by_key.get(&flow.key()).copied().into_iter().chain(by_binding).collect();
@@ -111,7 +112,7 @@ impl SharedFlowTable for MockEbpfProgram {
             table.remove(other);
         }
         table.put(id, record_of(flow, true));
-        true
+        if has_replaced { Publication::ReplacedUnreportedFlow } else { Publication::Published }
     }
 
     fn update(&mut self, id: FlowId, entry: &FlowEntry) {

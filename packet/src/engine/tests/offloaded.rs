@@ -11,6 +11,8 @@ use crate::flow::{BackendKey, Direction, FlowId, FlowKey, Position, SegmentKind,
 use crate::lane::FlowFilter;
 use crate::plan::*;
 
+const SYN: u8 = 0x02;
+
 struct OffloadFixture {
     node: TestNode,
     ebpf_program: MockEbpfProgram,
@@ -98,6 +100,34 @@ fn next_flow_event(event: &FlowEvent, segment: SegmentKind, direction: Direction
 }
 
 use Direction::{ToBackend, ToClient};
+
+fn syn_with_data(port: u16) -> Vec<u8> {
+    client_request_from_port(Protocol::Tcp, false, port).flags(SYN).seq(7).payload_len(20).build()
+}
+
+#[test]
+fn syn_is_dropped_if_the_program_schedules_its_copy_at_the_same_time() {
+    let mut fixture = new_offload_fixture(100);
+    let event = fixture.create_unreported_flow(4000, 2000);
+    assert_eq!(fixture.node.send_frame(&syn_with_data(4000)), FrameOutcome::Dropped("duplicate_syn"));
+    fixture.apply_event(&event);
+    let segment = client_request_from_port(Protocol::Tcp, false, 4000).build();
+    let (_, seen) = fixture.node.send_frame(&segment).expect_sent();
+    assert_eq!(seen.src, SocketAddr::new(snat_address(false), 2000));
+    assert_eq!(fixture.flow_states().len(), 1);
+}
+
+#[test]
+fn duplicate_of_a_syn_with_data_is_dropped_but_a_retransmission_is_forwarded() {
+    let mut fixture = new_offload_fixture(100);
+    fixture.node.send_frame(&syn_with_data(4000)).expect_sent();
+    assert_eq!(fixture.node.send_frame(&syn_with_data(4000)), FrameOutcome::Dropped("duplicate_syn"));
+    let without_data =
+        client_request_from_port(Protocol::Tcp, false, 4000).flags(SYN).seq(7).payload_len(0).build();
+    fixture.node.send_frame(&without_data).expect_sent();
+    fixture.node.advance_seconds(1);
+    fixture.node.send_frame(&syn_with_data(4000)).expect_sent();
+}
 
 #[test]
 fn offloaded_flow_is_tracked_synchronised_and_expired() {
@@ -191,6 +221,8 @@ fn flow_of_the_ebpf_program_wins_although_the_engine_has_removed_its_record() {
     let mut fixture = new_offload_fixture(100);
     let late = fixture.create_unreported_flow(4000, 2000);
     let syn = client_request_from_port(Protocol::Tcp, false, 4000).flags(SYN).build();
+    assert_eq!(fixture.node.send_frame(&syn), FrameOutcome::Dropped("duplicate_syn"));
+    // A third copy finds no record, and gets a flow of the engine.
     let (_, seen) = fixture.node.send_frame(&syn).expect_sent();
     assert_eq!(fixture.ebpf_program.table().published_bindings(), [backend_key_for_port(seen.src.port())]);
     fixture.apply_event(&late);

@@ -43,7 +43,7 @@ impl FlowTable {
         let evicted = self.find_flow_to_evict(state)?.map(|oldest| self.remove(oldest));
         self.store_entry(id, &new, state, now);
         self.entries.get_mut(id.0).mark_as_published();
-        Ok(InsertOutcome { flow_id: id, evicted })
+        Ok(InsertOutcome { flow_id: id, evicted, has_replaced_unreported_flow: false })
     }
 
     /// Removes a flow that the eBPF program has created and the engine does not track.

@@ -12,7 +12,7 @@ use crate::flow::entry::{Flow, FlowEntry, FlowId};
 use crate::flow::index::{HashIndex, folded_multiply, hash_secrets};
 use crate::flow::key::{BackendKey, FlowKey, from_mapped_octets, to_mapped_octets};
 use crate::flow::origin::FlowOrigin;
-use crate::flow::shared::{SharedFlowTable, SnatReservation};
+use crate::flow::shared::{Publication, SharedFlowTable, SnatReservation};
 use crate::time::BootTime;
 
 /// The number of flows for which the indexes are sized at first.
@@ -222,10 +222,17 @@ impl FlowTable {
     }
 
     /// Writes the keys of a new flow into its record and into an index.
-    pub(super) fn store_keys(&mut self, id: FlowId, key: FlowKey, backend_key: Option<BackendKey>) {
+    pub(super) fn store_keys(
+        &mut self,
+        id: FlowId,
+        key: FlowKey,
+        backend_key: Option<BackendKey>,
+    ) -> Publication {
         let flow = Flow { entry: self.get(id).clone(), key, backend_key };
-        if must_be_published(&flow) && self.publish(id, &flow) {
-            return;
+        let publication: Publication =
+            if must_be_published(&flow) { self.publish(id, &flow) } else { Publication::Unpublished };
+        if publication != Publication::Unpublished {
+            return publication;
         }
         match &mut self.records {
             FlowRecords::Shared(shared) => shared.write_unpublished(id, &flow),
@@ -237,15 +244,17 @@ impl FlowTable {
             }
         }
         self.own_indexes.insert(id, &flow);
+        Publication::Unpublished
     }
 
-    fn publish(&mut self, id: FlowId, flow: &Flow) -> bool {
-        let FlowRecords::Shared(shared) = &mut self.records else { return false };
-        let is_published = shared.publish(id, flow, &|other| self.entries.try_get(other.0).is_some());
-        if is_published {
+    fn publish(&mut self, id: FlowId, flow: &Flow) -> Publication {
+        let FlowRecords::Shared(shared) = &mut self.records else { return Publication::Unpublished };
+        let publication: Publication =
+            shared.publish(id, flow, &|other| self.entries.try_get(other.0).is_some());
+        if publication != Publication::Unpublished {
             self.entries.get_mut(id.0).mark_as_published();
         }
-        is_published
+        publication
     }
 
     pub(super) fn free_record(&mut self, id: FlowId, is_published: bool) {
@@ -267,7 +276,7 @@ impl FlowTable {
             shared.update(id, entry);
         } else if must_be_published(entry) {
             let flow = self.with_keys(id);
-            if self.publish(id, &flow) {
+            if self.publish(id, &flow) != Publication::Unpublished {
                 self.own_indexes.remove(id, &flow);
             }
         }

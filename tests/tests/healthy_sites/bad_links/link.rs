@@ -37,7 +37,8 @@ fn draw_delays(rng: &mut Rng, faults: LinkFaults, frame: &[u8]) -> Vec<u64> {
     let delay_ms =
         faults.delay_ms + if is_held && may_be_held { rng.random_below(MAX_REORDERING_MS) } else { 0 };
     let mut delays = vec![delay_ms];
-    delays.extend(is_repeated.then_some(delay_ms));
+    // A SYN with data always gets a copy, because the copy exposes races of a few microseconds.
+    delays.extend((is_repeated || !may_be_held).then_some(delay_ms));
     delays.extend((is_repeated_late && may_come_late).then(|| delay_ms + rng.random_below(MAX_LATE_COPY_MS)));
     delays
 }

@@ -100,11 +100,12 @@ struct Run {
 }
 
 fn judge(connections: &[Connection], servers: &Servers, crashed_at: Option<Instant>) -> Run {
-    let repeated = servers.connections_with_repeated_requests();
+    let repeated = servers.repeated_requests();
     let mut counts = Counts { connections: connections.len(), ..Counts::default() };
     let mut failures = String::new();
     for connection in connections {
-        let is_repeated = repeated.contains(&connection.id);
+        let repetition = repeated.get(&connection.id);
+        let is_repeated = repetition.is_some();
         if connection.error.is_none() && !is_repeated {
             continue;
         }
@@ -118,7 +119,8 @@ fn judge(connections: &[Connection], servers: &Servers, crashed_at: Option<Insta
             counts.broken += usize::from(connection.error.is_some());
             counts.delivered_twice += usize::from(is_repeated);
         }
-        failures += &format!("[{connection}{}] ", if is_repeated { ", delivered twice" } else { "" });
+        failures +=
+            &format!("[{connection}{}] ", repetition.map_or(String::new(), |text| format!(", {text}")));
     }
     Run { counts, failures }
 }

@@ -1,11 +1,11 @@
 //! The backends. They record every request, so that one that arrives twice shows.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use komainu_lab::Lab;
@@ -51,8 +51,8 @@ impl Request {
     }
 }
 
-/// The number of deliveries, by connection and request.
-type Deliveries = Mutex<BTreeMap<(u32, u32), u32>>;
+/// The backend and the time of each delivery, by connection and request.
+type Deliveries = Mutex<BTreeMap<(u32, u32), Vec<(&'static str, Instant)>>>;
 
 pub struct Servers {
     deliveries: Arc<Deliveries>,
@@ -77,7 +77,7 @@ impl Servers {
             let own_address = SocketAddr::new(site.backend_address(host), SERVICE_PORT);
             let udp_address = if site.has_direct_return() { site.service_address() } else { own_address };
             let counted = Arc::clone(&deliveries);
-            let tcp = Behaviour::tcp(move |connection| serve(connection, &counted));
+            let tcp = Behaviour::tcp(move |connection| serve(connection, name, &counted));
             // The reply has the datagram's only byte and the number of the backend.
             let udp = Behaviour::udp(move |datagram| Some(vec![*datagram.first()?, index as u8]));
             for (address, behaviour) in [(SocketAddr::new(any, SERVICE_PORT), tcp), (udp_address, udp)] {
@@ -87,19 +87,30 @@ impl Servers {
         Ok(Servers { deliveries, _backends: backends, _tunnels: tunnels })
     }
 
-    pub fn connections_with_repeated_requests(&self) -> BTreeSet<u32> {
-        let deliveries = self.deliveries.lock().unwrap();
-        deliveries.iter().filter(|(_, count)| **count > 1).map(|((connection, _), _)| *connection).collect()
+    /// Describes a repeated request of each connection that has one.
+    pub fn repeated_requests(&self) -> BTreeMap<u32, String> {
+        let mut repeated = BTreeMap::new();
+        for ((connection, number), copies) in self.deliveries.lock().unwrap().iter() {
+            if let [(first, first_at), (second, second_at), ..] = copies[..] {
+                let delay = second_at - first_at;
+                repeated.insert(
+                    *connection,
+                    format!("request {number} reached {first}, and {second} {delay:.1?} later"),
+                );
+            }
+        }
+        repeated
     }
 }
 
-fn serve(stream: &mut Connection, deliveries: &Deliveries) -> io::Result<()> {
+fn serve(stream: &mut Connection, backend: &'static str, deliveries: &Deliveries) -> io::Result<()> {
     stream.socket().set_read_timeout(Some(CLIENT_TIMEOUT))?;
     loop {
         let mut bytes = [0; Request::LEN];
         stream.read_exact(&mut bytes)?;
         let request = Request::from_bytes(&bytes);
-        *deliveries.lock().unwrap().entry((request.connection, request.number)).or_default() += 1;
+        let key = (request.connection, request.number);
+        deliveries.lock().unwrap().entry(key).or_default().push((backend, Instant::now()));
         thread::sleep(Duration::from_millis(request.delay_ms.into()));
         stream.write_all(&vec![request.connection as u8; request.response_len as usize])?;
         if request.server_closes {

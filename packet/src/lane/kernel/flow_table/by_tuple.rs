@@ -18,7 +18,9 @@ impl FlowTable {
         reply_tuple: Option<&BackendKey>,
     ) -> io::Result<()> {
         let number = self.allocate(reply_tuple)?;
-        self.publish(number, flow, reply_tuple, |_| false).inspect_err(|_| self.lock_state().remove(number))
+        self.publish(number, flow, reply_tuple, |_| false)
+            .map(drop)
+            .inspect_err(|_| self.lock_state().remove(number))
     }
 
     pub(crate) fn get(&self, key: &FlowKey) -> Option<FlowTableRecord> {

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use super::table::FlowTable;
 use crate::engine::is_in_ebpf_snat_range;
 use crate::flow::{
-    BackendKey, Flow, FlowEntry, FlowId, FlowKey, FlowOrigin, RecordPredicate, SharedFlowTable,
+    BackendKey, Flow, FlowEntry, FlowId, FlowKey, FlowOrigin, Publication, RecordPredicate, SharedFlowTable,
     SnatReservation,
 };
 use crate::lane::kernel::abi::{self, FlowTableRecord, Plain};
@@ -63,13 +63,13 @@ impl SharedFlowTable for EbpfFlowRecords {
         self.table().lock_state().write_record(id.0, &encode_flow(flow));
     }
 
-    fn publish(&mut self, id: FlowId, flow: &Flow, is_tracked: RecordPredicate<'_>) -> bool {
+    fn publish(&mut self, id: FlowId, flow: &Flow, is_tracked: RecordPredicate<'_>) -> Publication {
         let is_tracked = |number: u32| is_tracked(FlowId(number));
         let published =
             self.table().publish(id.0, &encode_flow(flow), flow.backend_key().as_ref(), is_tracked);
         published
             .inspect_err(|error| tracing::debug!(%error, "failed to add a flow to the eBPF flow index"))
-            .is_ok()
+            .unwrap_or(Publication::Unpublished)
     }
 
     fn update(&mut self, id: FlowId, entry: &FlowEntry) {

@@ -37,7 +37,7 @@ use super::deferred_free::DeferredFreeList;
 use super::growth_stage::{FlowTableGrowthStage, FlowTableReserve};
 use super::index::{FlowIndex, encode_hash_and_flow_record};
 use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps, pool_blocks_for_flow_count};
-use crate::flow::{BackendKey, State};
+use crate::flow::{BackendKey, Publication, State};
 use crate::lane::kernel::abi::{
     self, ABANDONED_RECORD, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowKey, FlowTableRecord, NOBODY,
     Plain, Tally,
@@ -401,7 +401,7 @@ impl FlowTable {
         flow: &FlowTableRecord,
         reply_tuple: Option<&BackendKey>,
         is_tracked: impl Fn(u32) -> bool,
-    ) -> io::Result<()> {
+    ) -> io::Result<Publication> {
         let inner = &mut *self.lock_state();
         let reply_hash = reply_tuple.map(|tuple| inner.reply_tuple_hash(tuple));
         let flow = FlowTableRecord {
@@ -422,9 +422,10 @@ impl FlowTable {
         }
         // Remove any flow with the same tuples that the eBPF program has created and not reported yet.
         let is_duplicate = |other: u32| other != number && !is_tracked(other);
-        self.remove_all(inner, |inner| inner.find_by_client_tuple(&flow.key(), is_duplicate));
+        let has_replaced: bool =
+            self.remove_all(inner, |inner| inner.find_by_client_tuple(&flow.key(), is_duplicate));
         self.remove_all(inner, |inner| inner.find_by_reply_tuple(reply_tuple?, is_duplicate));
-        Ok(())
+        Ok(if has_replaced { Publication::ReplacedUnreportedFlow } else { Publication::Published })
     }
 
     /// Removes the flows that `find` returns, until it returns none. Returns whether there were any.
