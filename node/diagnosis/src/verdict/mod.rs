@@ -117,7 +117,7 @@ pub fn judge(scope: &Scope, observations: &Observations) -> Judgement {
     let mut excused = BTreeSet::new();
     for service in &scope.services {
         let mut own = judge_service(scope, service, of(service), &totals, taken_over);
-        if let Some(text) = visits::known_fault(scope, service, of(service)) {
+        if let Some(text) = visits::known_fault(scope, service, of(service), &totals) {
             // An edit that cannot have been meant as a repair is as good as the site allows.
             let is_unrelated =
                 service.keeps_backends && !service.needs_clients && service.no_backend.is_none();

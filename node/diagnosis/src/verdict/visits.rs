@@ -5,6 +5,7 @@ use komainu_proto::cluster::backend_visits::Comparison;
 use komainu_proto::verdict::Verdict;
 use komainu_proto::visit::VisitOutcome;
 
+use super::cutover::is_large_share;
 use super::doubts::MIN_CLIENTS_OF_NEW_BACKEND;
 use super::scope::{Scope, ServiceFacts, TrafficUnit};
 use super::totals::{ServiceTotals, Totals};
@@ -16,8 +17,17 @@ const MAX_VISIT_WAIT_MS: u64 = 20_000;
 const MIN_BACKEND_FAILURE_MS: u64 = 3_000;
 
 /// Returns a sentence about a changed site that served no client before the change either, and still does not.
-pub(super) fn known_fault(scope: &Scope, service: &ServiceFacts, seen: &ServiceTotals) -> Option<String> {
+pub(super) fn known_fault(
+    scope: &Scope,
+    service: &ServiceFacts,
+    seen: &ServiceTotals,
+    totals: &Totals,
+) -> Option<String> {
     let visit = visit_of(service, seen).filter(|visit| has_old_fault(scope, visit))?;
+    // Nothing shows how a taken site worked before, and a dead site does not attract many of the clients.
+    if scope.taken_site.as_ref().is_some_and(|site| is_large_share(site, totals, seen.after.failed())) {
+        return None;
+    }
     let serves_nobody = seen.before.served.max(seen.after.served) < MIN_COUNT;
     serves_nobody
         .then(|| format!("{} did not work before this change either. {}", service.name, visit.summary))

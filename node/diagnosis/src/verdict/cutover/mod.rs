@@ -105,6 +105,11 @@ pub(super) fn judge(
     (findings.collect(), evidence)
 }
 
+/// Returns whether `failures` since the take-over are too many to be noise.
+pub(super) fn is_large_share(site: &TakenSite, totals: &Totals, failures: u64) -> bool {
+    failures >= MIN_COUNT && ServedClients { site, totals }.is_large_share(failures, totals.after_ms)
+}
+
 /// Removes the comparisons that would mislead the other rules. The earlier clients of a service that has moved from a
 /// spare address were those of the rehearsal, and the new VIPs bring their own scanners.
 pub(super) fn discard_baseline(scope: &Scope, site: &TakenSite, totals: &mut Totals) {

@@ -1,7 +1,8 @@
-use komainu_proto::admin::ClientTraffic;
+use komainu_proto::admin::{ClientTraffic, SiteVisit};
 use komainu_proto::cluster::{ChangeObservation, PortState, ServiceObservation};
 use komainu_proto::domain::{Http, Mode};
 use komainu_proto::failure::FailureReason::{self, BadRequest, ClientTls, Denied, NoService};
+use komainu_proto::visit::VisitOutcome;
 
 use super::*;
 use crate::failure::Failure;
@@ -77,6 +78,16 @@ impl Case {
         self
     }
 
+    /// Adds the site `wiki`, whose visit is broken and whose `count` requests have all failed.
+    fn with_broken_site(mut self, count: u64) -> Case {
+        let after = Some(ClientTraffic { server_errors: count, ..ClientTraffic::default() });
+        self.site.services.push(website("wiki", &["wiki.example"]));
+        self.node.services.push(ServiceObservation { name: "wiki".into(), after, ..Default::default() });
+        let result = VisitOutcome::Broken.to_string();
+        self.node.site_visits.push(SiteVisit { service: "wiki".into(), result, ..Default::default() });
+        self
+    }
+
     fn scanning(self, count: u64) -> Case {
         [21, 23, 3389].into_iter().fold(self, |case, port| case.knocking(count, port, PortState::Closed))
     }
@@ -97,8 +108,14 @@ impl Case {
             let known = self.holder_ports.iter().find(|(number, _)| *number == port.address.port());
             observations.holder_ports.extend(known.map(|(_, state)| (port, *state)));
         }
+        let facts = |service: &ServiceObservation| ServiceFacts {
+            name: service.name.clone(),
+            is_changed: true,
+            is_visited: self.node.site_visits.iter().any(|visit| visit.service == service.name),
+            ..Default::default()
+        };
         let scope = Scope {
-            services: vec![ServiceFacts { name: "shop".into(), is_changed: true, ..Default::default() }],
+            services: self.node.services.iter().map(facts).collect(),
             taken_site: Some(self.site.clone()),
             changes_routing: true,
             ..Scope::default()
@@ -127,6 +144,14 @@ fn clients_of_a_missing_port_are_harmed_if_the_old_balancer_has_it() {
     serving(100).scanning(2).knocking(50, 80, PortState::Open).expect(Verdict::Bad, "port 80");
     serving(100).knocking(50, 80, PortState::Untested).expect_good();
     serving(0).knocking(50, 80, PortState::Closed).knocking(50, 81, PortState::Silent).expect_good();
+}
+
+#[test]
+fn broken_site_harms_clients_only_if_it_has_a_large_share_of_them() {
+    serving(0).with_broken_site(54).expect(Verdict::Bad, "wiki: 54 of 54 requests got a server error");
+    serving(100).with_broken_site(30).expect(Verdict::Bad, "wiki: 30 of 30 requests");
+    serving(100).with_broken_site(10).expect(Verdict::Good, "wiki did not work before");
+    serving(10).with_broken_site(4).expect(Verdict::Good, "wiki did not work before");
 }
 
 #[test]
