@@ -76,7 +76,8 @@ impl LocalProxyRouteManager {
                 apply_route_changes(&mut kernel, &mut installed.routes, &wanted)?;
             } else {
                 installed.last_repair_at = Some(Instant::now());
-                repair_routes(&mut kernel, &installed.routes)?;
+                let links: Vec<LinkInfo> = self.data_path.data_path().links();
+                repair_routes(&mut kernel, &installed.routes, &links)?;
             }
             installed.netlink = Some(kernel);
             Ok(())
@@ -133,6 +134,7 @@ impl LocalProxyRouteManager {
                 // The older tables still give this proxy new clients. The new owner would drop their SYN-ACKs
                 // until it has its lease, and a repeated SYN would then reach a second proxy.
                 Some(owner) if owner != self.node && has_older_tables && forwards() => current,
+                Some(owner) if owner != self.node && is_own_address(&links, vip) => current,
                 Some(owner) if owner != self.node => route_to_vip_owner(&links, vip),
                 Some(_) => ProxyReplyRoute::LocalEngine(device),
                 // During a change of owner the previous owner keeps forwarding briefly, so keep the
@@ -149,6 +151,12 @@ impl LocalProxyRouteManager {
     fn take_or_open_netlink(&self, installed: &mut InstalledRoutes) -> io::Result<ProxyRoutes> {
         installed.netlink.take().map_or_else(|| ProxyRoutes::new(&self.service_interface), Ok)
     }
+}
+
+/// Returns whether this host has `vip`, as it does if keepalived still runs during a take-over. The kernel then
+/// rejects every request for a route through `vip`, although an existing route keeps working.
+fn is_own_address(links: &[LinkInfo], vip: IpAddr) -> bool {
+    links.iter().flat_map(|link| &link.addresses).any(|(own, _)| *own == vip)
 }
 
 /// Returns the route to the node that owns `vip`. That node answers ARP and neighbour discovery only
@@ -223,9 +231,14 @@ fn install_route(
 }
 
 /// Restores missing addresses, rules and routes.
-fn repair_routes(kernel: &mut ProxyRoutes, routes: &ProxyReplyRoutes) -> io::Result<()> {
+fn repair_routes(kernel: &mut ProxyRoutes, routes: &ProxyReplyRoutes, links: &[LinkInfo]) -> io::Result<()> {
     let mut missing = false;
     for (&(group, address), &answers) in routes {
+        if let ProxyReplyRoute::VipOwner(vip) | ProxyReplyRoute::InsideVipOwner(_, vip) = answers
+            && is_own_address(links, vip)
+        {
+            continue;
+        }
         missing |= kernel.restore_missing_kernel_entries(address, group.0, answers)?;
     }
     if missing {

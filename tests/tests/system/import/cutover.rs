@@ -232,6 +232,7 @@ fn move_site(placement: Placement) {
     old.stop(0);
     sleep(Duration::from_secs(30));
     users.assert_step("a minute beside keepalived", 1, Some(true));
+    assert_eq!(warning_codes(&bed, "lb1").iter().find(|code| *code == "proxy_network_failed"), None);
     bed.cluster.cli_expect_success("lb2", &["rollback"]).unwrap();
     users.assert_step("the way back", 1, Some(false));
 
