@@ -112,6 +112,11 @@ async fn attempt(
     if view.state.proxies.is_empty() {
         return (outcome(Outcome::Pending, "no balancer runs the proxy"), false);
     }
+    // Until then, the data path may have no proxy for a new site, and would count the request as a failed client.
+    let installed_index: u64 = balancer.data_path.data_path_state().installed_raft_log_index();
+    if is_early && installed_index < view.state.index {
+        return (outcome(Outcome::Pending, "the data path has not installed the change"), false);
+    }
     let standbys = capable_balancers(view).into_iter().filter(|node| *node != owner);
     let query = Query::VipVisit(VipVisitQuery { service: service.id.0, host: host.to_owned() });
     let responses = query_peers(&balancer.cluster, standbys, query, QUERY_TIMEOUT).await;
