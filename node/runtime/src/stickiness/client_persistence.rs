@@ -12,6 +12,9 @@ use komainu_proto::network::same_prefix;
 use komainu_state::ServiceState;
 use komainu_system::saturating_millis;
 
+/// How long a reset waits for the proxy. A proxy that is stalled gets the entries when it resumes.
+const MAX_WRITE_WAIT: Duration = Duration::from_millis(500);
+
 /// Returns the client's entries in the groups that this node owns, and removes them if `reset` is set. Returns `None`
 /// if the engine does not respond. This function blocks.
 pub fn find(
@@ -31,6 +34,9 @@ pub fn find(
         state.services.iter().filter(|service| service.config.mode.is_proxied() && is_owned(service))
     {
         found.extend(find_in_proxy(proxy, service, client, reset));
+    }
+    if reset && !found.is_empty() {
+        proxy.stick_table_store().wait_for_writes(MAX_WRITE_WAIT);
     }
     for entry in engine.persistence_of_client(client, reset)? {
         let service = state.service(ServiceId(entry.service)).filter(|service| is_owned(service));

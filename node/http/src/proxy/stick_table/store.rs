@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use komainu_proto::cluster::{PersistenceAnswer, PersistenceEntry, PersistenceQuery};
@@ -61,6 +61,8 @@ pub struct PersistenceStore {
     /// under the same ID.
     daemon_instance_id: u64,
     tables: Mutex<StoredStickTables>,
+    /// Signals that the supervisor has written the entries that it took.
+    writes_finished: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -68,6 +70,8 @@ struct StoredStickTables {
     /// The sequence number of the latest change to any persistence entry.
     last_change_sequence: u64,
     by_service: BTreeMap<u32, StoredStickTable>,
+    /// Whether the supervisor has taken pending writes that HAProxy may not have yet.
+    is_writing: bool,
 }
 
 #[derive(Debug, Default)]
@@ -82,7 +86,11 @@ struct StoredStickTable {
 
 impl Default for PersistenceStore {
     fn default() -> PersistenceStore {
-        PersistenceStore { daemon_instance_id: rand::random::<u64>().max(1), tables: Mutex::default() }
+        PersistenceStore {
+            daemon_instance_id: rand::random::<u64>().max(1),
+            tables: Mutex::default(),
+            writes_finished: Condvar::new(),
+        }
     }
 }
 
@@ -168,7 +176,7 @@ impl PersistenceStore {
         source: StickEntryOrigin,
     ) {
         let (mut tables, now) = (self.lock(), Instant::now());
-        let StoredStickTables { last_change_sequence: sequence, by_service } = &mut *tables;
+        let StoredStickTables { last_change_sequence: sequence, by_service, .. } = &mut *tables;
         let Some(table) = by_service.get_mut(&service) else { return };
         let refresh_step =
             (table.timeout / PEER_UPDATES_PER_PERSISTENCE_TIMEOUT).min(MAX_UNSYNCED_EXPIRY_DRIFT);
@@ -250,6 +258,7 @@ impl PersistenceStore {
     /// HAProxy.
     pub(super) fn take_pending_writes(&self, service: u32, limit: usize) -> Vec<PendingStickTableWrite> {
         let mut tables = self.lock();
+        tables.is_writing = true;
         let Some(StoredStickTable { entries, pending_writes: pending, .. }) =
             tables.by_service.get_mut(&service)
         else {
@@ -263,6 +272,20 @@ impl PersistenceStore {
             })
         };
         std::iter::from_fn(|| pending.pop_first()).filter_map(write).take(limit).collect()
+    }
+
+    /// Records that HAProxy has got the entries from [`PersistenceStore::take_pending_writes`].
+    pub(super) fn finish_writes(&self) {
+        self.lock().is_writing = false;
+        self.writes_finished.notify_all();
+    }
+
+    /// Waits until the running HAProxy process has every entry, but no longer than `limit`.
+    pub fn wait_for_writes(&self, limit: Duration) {
+        let is_behind = |tables: &mut StoredStickTables| {
+            tables.is_writing || tables.by_service.values().any(|table| !table.pending_writes.is_empty())
+        };
+        drop(self.writes_finished.wait_timeout_while(self.lock(), limit, is_behind));
     }
 
     fn lock(&self) -> MutexGuard<'_, StoredStickTables> {
@@ -392,6 +415,24 @@ mod tests {
                 [PendingStickTableWrite { client, server_id: 2, has_server_changed: true }]
             );
         }
+    }
+
+    #[test]
+    fn wait_for_writes_ends_when_the_proxy_has_the_entries_or_at_its_limit() {
+        let store = test_store();
+        let long = Duration::from_secs(60);
+        let started = Instant::now();
+        store.wait_for_writes(long);
+        store.merge(TEST_SERVICE_ID, [client_entry(1, 1, 0)].into_iter(), StickEntryOrigin::OtherProcess);
+        assert_eq!(store.take_pending_writes(TEST_SERVICE_ID, usize::MAX).len(), 1);
+        let (stalled_at, short) = (Instant::now(), Duration::from_millis(20));
+        store.wait_for_writes(short);
+        assert!(stalled_at.elapsed() >= short);
+        std::thread::scope(|scope| {
+            scope.spawn(|| store.wait_for_writes(long));
+            store.finish_writes();
+        });
+        assert!(started.elapsed() < long);
     }
 
     #[test]

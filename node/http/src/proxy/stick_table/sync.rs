@@ -179,6 +179,7 @@ impl StickTableSync {
             // The process may resume, and has then missed some entries.
             self.stick_table_store().mark_all_as_pending_writes();
         }
+        self.stick_table_store().finish_writes();
     }
 
     /// Reads all stick tables of the running HAProxy process at `socket` now.
