@@ -104,17 +104,17 @@ fn group_warnings(status: &StatusResponse, warnings: &[&Warning], separately: bo
         let names = kind
             .iter()
             .flat_map(|warning| warning.subject.split(", ").chain(warning.nodes.iter().map(String::as_str)));
-        let subjects =
-            names.take(4 * MAX_SUBJECTS).filter_map(|name| find_subject(status, &kind[0].code, name));
+        let subjects = names.take(4 * MAX_SUBJECTS).filter_map(|name| find_subject(status, kind[0], name));
         Problem::new(Cause::Warning { severity, code, more: kind.len() - 1 }, text, subjects)
     };
     kinds.into_iter().map(to_problem).collect()
 }
 
 /// The subject of a warning begins with a name, which an address may follow.
-fn find_subject(status: &StatusResponse, code: &str, subject: &str) -> Option<Subject> {
+fn find_subject(status: &StatusResponse, warning: &Warning, subject: &str) -> Option<Subject> {
     let name = subject.split(' ').next()?;
-    if code.contains("certificate") && status.certificates.iter().any(|known| known.name == name) {
+    let names_certificate: bool = warning.details.iter().any(|detail| detail.name == "certificate");
+    if names_certificate && status.certificates.iter().any(|known| known.name == name) {
         return Some(Subject::Certificate(name.to_owned()));
     }
     let (service, backend) = name.split_once('/').unwrap_or((name, ""));

@@ -44,6 +44,7 @@ pub fn build_timeline(report: &ReportResponse, changes: &[Event]) -> Vec<Timelin
                 at_unix_ms: to.from_unix_ms,
                 kind: TimelineKind::Move.to_string(),
                 text: format!("group {} moved{origin} to {}{why}", to.group, to.owner),
+                subject: to.group.clone(),
                 ..TimelineEntry::default()
             });
         }
@@ -100,6 +101,7 @@ fn change_entry(event: &Event) -> TimelineEntry {
         kind: kind.to_string(),
         text: format!("{subject}{}{why}", event.text),
         who: event.who.clone(),
+        subject: event.subject.clone(),
         revision: revision_of(event),
         ..TimelineEntry::default()
     }
