@@ -257,8 +257,8 @@ impl InstalledTables {
 
 /// Safety margin before a closing flow expires in the engine. Within this margin, the eBPF program
 /// does not reopen the flow. Otherwise the engine might remove the flow before learning of the
-/// reopening.
-const FLOW_REOPEN_EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+/// reopening. Each SYN within the margin wakes the engine, so the margin is short.
+const FLOW_REOPEN_EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
 impl PlanWriter {
     /// Creates the writer for `maps`.
