@@ -194,7 +194,11 @@ impl System {
     fn judge(&mut self, name: &str, step: &Step, outcome: &Outcome) -> Result<Option<String>> {
         let offered: u32 = step.phases.iter().map(|phase| phase.connections()).sum();
         if (outcome.started as f64) < MIN_STARTED_SHARE * f64::from(offered) {
-            println!("{name}: saturated, with {} of {offered} connections started", outcome.started);
+            let drops: String = self.pair.format_drop_counters()?;
+            println!(
+                "{name}: saturated, with {} of {offered} connections started; dropped frames so far:{drops}",
+                outcome.started
+            );
             self.is_saturated = true;
             return Ok(None);
         }
