@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use komainu_lab::cluster::status::Status;
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, find_binary_of_this_build};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::TestBed;
 use komainu_tests::fixtures::setup::{
@@ -156,6 +156,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     compiler.args(["-shared", "-fPIC", "-D_GNU_SOURCE", "-o"]).arg(&ahead).arg(&source);
     assert!(compiler.status().unwrap().success());
     // Patch the binary to report a later version. The new version string must have the same length.
+    // An optimised binary does not contain the string in one piece, so this patches the debug build.
     let (own, later) = (env!("CARGO_PKG_VERSION"), "9.99.9");
     assert_eq!(own.len(), later.len());
     let other = dir.join("later-komainu");
@@ -166,7 +167,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     let mut sed = Command::new("sh");
     sed.env("LC_ALL", "C")
         .args(["-c", "sed \"$0\" \"$1\" > \"$2\"", &pattern])
-        .arg(bed.cluster.binary())
+        .arg(find_binary_of_this_build().unwrap())
         .arg(&other);
     assert!(sed.status().unwrap().success());
     std::fs::set_permissions(&other, std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -493,8 +493,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns the path of the binary under test. `KOMAINU_BIN` gives the path if it is set. Otherwise
-/// this looks for `komainu` next to the test executable, and then one directory higher.
+/// Returns the path of the binary under test: `KOMAINU_BIN` if it is set, and otherwise the binary of
+/// this build.
 ///
 /// # Errors
 /// Fails if the binary does not exist.
@@ -503,6 +503,14 @@ pub fn find_binary_under_test() -> Result<PathBuf> {
         let path = std::path::absolute(path).unwrap_or_default();
         return if path.is_file() { Ok(path) } else { Err(LabError::NoBinary { path }) };
     }
+    find_binary_of_this_build()
+}
+
+/// Looks for `komainu` next to the test executable, and then one directory higher.
+///
+/// # Errors
+/// Fails if the binary does not exist.
+pub fn find_binary_of_this_build() -> Result<PathBuf> {
     let own =
         std::env::current_exe().map_err(|e| LabError::from_io_error("find the running executable", e))?;
     // The running executable is, for example, target/debug/deps/test-… or target/debug/bench.
