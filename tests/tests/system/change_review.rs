@@ -89,13 +89,20 @@ fn refused_changes_and_their_dry_runs_send_nothing() {
     site.apply("admin", &config(&refused[0]), true).expect(200, "health_check_fails");
     assert!(site.take_dns_queries() > 0 && site.take_connections() > 0);
 
-    // Three other calls have a dry run. That of a drain names no address to which a node could send.
+    // Five other calls have a dry run. Those of a drain and of a list name no address to which a node could send.
     let schemas = site.schemas();
     let with_dry_run =
         schemas.as_object().unwrap().iter().filter(|(_, s)| s["properties"]["dry_run"].is_object());
     assert_eq!(
         with_dry_run.map(|(name, _)| name).collect::<Vec<_>>(),
-        ["ApplyRequest", "BackendDrainRequest", "ManagedServicesSetRequest", "RestoreRequest"]
+        [
+            "AddressListChangeRequest",
+            "AddressListDeleteRequest",
+            "ApplyRequest",
+            "BackendDrainRequest",
+            "ManagedServicesSetRequest",
+            "RestoreRequest"
+        ]
     );
     let rarely = SENDING_CHECK.replace(" }", ", interval_ms = 3600000, timeout_ms = 100 }");
     site.apply("admin", &config(&service_with_backend(&lb2, &rarely)), false).expect(200, "");
