@@ -11,7 +11,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard;
 use komainu_tests::http_service::wait_until_owner_proxies_locally;
-use komainu_tests::kit::{Behaviour, Connection, Reply};
+use komainu_tests::kit::{Behaviour, Connection, Reply, Request};
 use komainu_tests::{TestBed, topology_with_backends, vip};
 
 /// The status with which the first backend fails its check on each port, where `None` is a hang, and whether its
@@ -47,9 +47,10 @@ fn start_backends(bed: &TestBed) -> Arc<AtomicBool> {
     for (port, status, _) in FAULTS {
         let is_faulty = switch.clone();
         let failure = status.map_or(Reply::close().after(Duration::from_secs(10)), Reply::status);
-        let first = Behaviour::http(move |request| {
-            let fails = request.path() == "/healthz" && is_faulty.load(Ordering::Relaxed);
-            if fails { failure.clone() } else { Reply::ok("be1") }
+        let first = Behaviour::http(move |request| match request.path() {
+            "/healthz" if is_faulty.load(Ordering::Relaxed) => failure.clone(),
+            "/session" => Reply::ok("be1").keep_alive(),
+            _ => Reply::ok("be1"),
         });
         bed.serve("be1", port, first);
         bed.serve("be2", port, Behaviour::always(Reply::ok("be2")));
@@ -58,14 +59,16 @@ fn start_backends(bed: &TestBed) -> Arc<AtomicBool> {
 }
 
 /// Opens connections to the service until one is on the first backend. Its request is incomplete.
-fn open_session_on_first_backend(bed: &TestBed, service: &str, port: u16) -> Connection {
+fn open_session_on_first_backend(bed: &TestBed, port: u16) -> Connection {
     let session = wait_for("a session on be1", CLUSTER_STATE_WAIT_TIMEOUT, || {
-        let response =
-            bed.vip_client(port).send_raw("GET / HTTP/1.0\r\n\r\n").map_err(|error| error.to_string())?;
-        response.ends_with("be1").then(|| send(bed, port, "GET / HTTP/1.0\r\n")).ok_or(response)
+        let mut session = bed.vip_client(port).connect().map_err(|error| error.to_string())?;
+        let response = Request::get("/session").send_on(&mut session);
+        let backend = response.map_err(|error| error.to_string())?.text();
+        if backend == "be1" { Ok(session) } else { Err(backend) }
     });
-    bed.cluster.cli_expect_success("wit", &["backend", "enable", &format!("{service}/be2")]).unwrap();
-    session.unwrap()
+    let mut session = session.unwrap();
+    session.send("GET / HTTP/1.0\r\n").unwrap();
+    session
 }
 
 #[test]
@@ -78,10 +81,7 @@ fn broken_backend_loses_its_connections_and_a_stopping_one_keeps_them_while_the_
     for (port, _, is_reset) in FAULTS {
         for (mode, offset) in PORT_OFFSETS {
             let service = format!("{mode}-{port}");
-            bed.cluster
-                .cli_expect_success("wit", &["backend", "disable", &format!("{service}/be2")])
-                .unwrap();
-            let session = open_session_on_first_backend(&bed, &service, port + offset);
+            let session = open_session_on_first_backend(&bed, port + offset);
             sessions.push((service, session, is_reset));
         }
     }
