@@ -118,9 +118,10 @@ impl Farm {
     /// Deploys `release` to `be1` of a service, whose only user has come during the drain. Returns the exit status
     /// and the output of the verification, and the number of requests that have failed.
     fn deploy(&self, service: usize, release: Release) -> (i32, String, u64) {
+        // In mode `dsr`, an end-to-end probe counts as an untracked flow for up to 6 s.
         self.expect(
             0,
-            &format!("komainu backend drain s{service}/be1 --min-available 2 --wait --deadline 5s"),
+            &format!("komainu backend drain s{service}/be1 --min-available 2 --wait --deadline 10s"),
         );
         let client = self.bed.vip_client(FIRST_PORT + service as u16).timeout(2 * SLOW_RESPONSE_TIME);
         let cookie =
