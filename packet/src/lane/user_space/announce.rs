@@ -28,11 +28,17 @@ pub struct Announcements {
     addresses: BTreeMap<u32, Vec<Vec<IpAddr>>>,
     /// Addresses that other hosts use as their gateway.
     gateway_addresses: HashSet<IpAddr>,
-    /// The VIP groups for which the daemon has requested announcements.
-    groups_being_announced: HashSet<u32>,
+    /// The [cells](cell_of) of the VIP groups for which the daemon has requested announcements. A request stays
+    /// valid while the plan has no address of its group.
+    requested_cells: HashSet<usize>,
     due_announcements: Vec<Announcement>,
     sent_count: u64,
     conflict_logged_at: Option<BootTime>,
+}
+
+/// Returns the index under which the daemon requests the announcements of `group`.
+fn cell_of(group: u32) -> usize {
+    group as usize % MAX_GROUPS
 }
 
 impl Announcements {
@@ -43,7 +49,7 @@ impl Announcements {
             schedules: ports.iter().map(|_| Announcer::new(refresh)).collect(),
             addresses: BTreeMap::new(),
             gateway_addresses: HashSet::new(),
-            groups_being_announced: HashSet::new(),
+            requested_cells: HashSet::new(),
             due_announcements: Vec::new(),
             sent_count: 0,
             conflict_logged_at: None,
@@ -55,7 +61,7 @@ impl Announcements {
         self.sent_count
     }
 
-    /// Applies the addresses of a new forwarding plan. If a VIP group is already being announced,
+    /// Applies the addresses of a new forwarding plan. If a VIP group has been requested,
     /// its existing addresses keep their schedule. Its new addresses are announced immediately.
     pub fn set_addresses(
         &mut self,
@@ -70,7 +76,7 @@ impl Announcements {
     /// Determines again on which interface each address is announced, for example after the
     /// interfaces' own addresses have changed.
     pub fn reassign_addresses_to_interfaces(&mut self, owned: Vec<OwnedAddress>, now: BootTime) {
-        self.addresses.clear();
+        let before: BTreeMap<u32, Vec<Vec<IpAddr>>> = std::mem::take(&mut self.addresses);
         for o in owned {
             let lists = self
                 .addresses
@@ -82,25 +88,26 @@ impl Announcements {
                 lists[port.index()].push(o.address);
             }
         }
-        let addresses = &self.addresses;
-        let schedules = &mut self.schedules;
-        self.groups_being_announced.retain(|group| {
-            let lists = addresses.get(group);
-            for (p, schedule) in schedules.iter_mut().enumerate() {
-                schedule.update_group(*group, lists.map(|l| l[p].clone()).unwrap_or_default(), now);
+        for group in before.keys().filter(|group| !self.addresses.contains_key(group)) {
+            self.schedules.iter_mut().for_each(|schedule| schedule.stop_group(*group));
+        }
+        for (group, lists) in &self.addresses {
+            if self.requested_cells.contains(&cell_of(*group)) {
+                for (schedule, addresses) in self.schedules.iter_mut().zip(lists) {
+                    schedule.update_group(*group, addresses.iter().copied(), now);
+                }
             }
-            lists.is_some()
-        });
+        }
     }
 
     /// Starts announcing the addresses of the VIP groups that the daemon has requested.
     pub fn start_announcing_requested_vip_groups(&mut self, shared: &EngineThreadSharedState, now: BootTime) {
         shared.take_announcements(|cell| {
+            self.requested_cells.insert(cell);
             for (group, lists) in &self.addresses {
-                if *group as usize % MAX_GROUPS != cell {
+                if cell_of(*group) != cell {
                     continue;
                 }
-                self.groups_being_announced.insert(*group);
                 for (p, schedule) in self.schedules.iter_mut().enumerate() {
                     let left_out = schedule.start_group(*group, lists[p].iter().copied(), now);
                     if left_out > 0 {
@@ -119,8 +126,8 @@ impl Announcements {
     /// Restarts the announcements on `port` because the interface's MAC address has changed. They
     /// follow the same schedule as after a failover.
     pub fn restart_on_interface(&mut self, port: Port, now: BootTime) {
-        let started = &self.groups_being_announced;
-        for (group, lists) in self.addresses.iter().filter(|(group, _)| started.contains(group)) {
+        let started: &HashSet<usize> = &self.requested_cells;
+        for (group, lists) in self.addresses.iter().filter(|(group, _)| started.contains(&cell_of(**group))) {
             self.schedules[port.index()].start_group(*group, lists[port.index()].iter().copied(), now);
         }
     }
@@ -371,6 +378,26 @@ mod tests {
         b.announcements.restart_on_interface(Port::SERVICE, time_at_ms(10_000));
         assert_eq!(b.collect_due_frames(time_at_ms(10_000)), [(Port::SERVICE, 7), (Port::SERVICE, 7)]);
         assert_eq!(b.collect_due_frames(time_at_ms(11_100)).len(), 2, "the announcement must be repeated");
+    }
+
+    /// A group has no address in the plan while a take-over prepares its VIPs.
+    #[test]
+    fn requested_group_is_announced_whenever_the_plan_gives_it_an_address() {
+        let mut b = AnnouncementFixture::new();
+        b.set_lease(9, time_at_ms(100_000));
+        b.engine_thread_state.request_announcement(9);
+        b.announcements.start_announcing_requested_vip_groups(&b.engine_thread_state, time_at_ms(1));
+        let vip = || OwnedAddress {
+            vip_group_id: 9,
+            address: parse_ip("192.0.2.102"),
+            interface_port: Some(Port::SERVICE),
+        };
+        for now in [time_at_ms(3000), time_at_ms(6000)] {
+            b.announcements.set_addresses(vec![vip()], HashSet::new(), now);
+            assert_eq!(b.collect_due_frames(now), [(Port::SERVICE, 9), (Port::SERVICE, 9)]);
+            b.announcements.set_addresses(vec![], HashSet::new(), now);
+            assert_eq!(b.announcements.next_deadline(), None);
+        }
     }
 
     #[test]
