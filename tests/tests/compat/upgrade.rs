@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_binary_under_test, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_tests::{
@@ -31,8 +31,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the binary of the release that introduced `format`, and fails if it has not been built.
 pub(super) fn release_binary(format: &str) -> PathBuf {
-    let binary = find_binary_under_test().unwrap();
-    let path = binary.ancestors().nth(2).unwrap().join("released").join(format).join("komainu");
+    let path = PathBuf::from(format!("{}/../target/released/{format}/komainu", env!("CARGO_MANIFEST_DIR")));
     assert!(path.is_file(), "{} is missing: build it with tests/golden/build.sh", path.display());
     path
 }

@@ -1,5 +1,6 @@
 //! Each group goes to the balancer that has its networks, and stays where nothing would be gained.
 
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -100,7 +101,7 @@ fn every_cut_moves_the_groups_to_and_from_release_0_10_0() {
 fn check_cuts_in_a_mixed_pair(format: u8, cuts: &[(&'static str, CutKind)]) {
     let mut fixture = ThreeGroups::new();
     let bed = &mut fixture.site.bed;
-    let old = bed.cluster.binary().with_file_name(format!("../released/{format}/komainu"));
+    let old = PathBuf::from(format!("{}/../target/released/{format}/komainu", env!("CARGO_MANIFEST_DIR")));
     assert!(old.is_file(), "{} is missing: build it with tests/golden/build.sh", old.display());
     bed.cluster.set_node_binary("lb2", Some(old));
     bed.form_cluster(|lab| super::three_groups::cluster_config(lab, ""));
