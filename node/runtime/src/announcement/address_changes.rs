@@ -123,9 +123,10 @@ async fn hand_back(
         });
         let links = data_path.data_path().links().into_iter();
         for link in links.filter(|link| link.up && !addresses.is_empty()) {
-            let addresses = addresses.clone();
+            let (cluster, addresses) = (cluster.clone(), addresses.clone());
+            let timeout: Duration = Duration::from_millis(timeout_ms);
             tokio::task::spawn_blocking(move || {
-                if let Err(error) = announce_holders(&link, &addresses, Duration::from_millis(timeout_ms)) {
+                if let Err(error) = announce_holders(&cluster, &link, &addresses, timeout) {
                     tracing::debug!(interface = link.name, %error, "failed to announce the holders of former VIPs");
                 }
             });
@@ -135,6 +136,7 @@ async fn hand_back(
 }
 
 fn announce_holders(
+    cluster: &ClusterHandle,
     link: &LinkInfo,
     addresses: &BTreeMap<IpAddr, ServedAddress>,
     timeout: Duration,
@@ -145,6 +147,9 @@ fn announce_holders(
     let mut holders = prober.resolve_mac_addresses(own_mac, probed, timeout)?;
     let own = local_addresses().into_iter().filter(|(name, _)| *name == link.name);
     holders.extend(own.map(|(_, address)| (address, own_mac)));
+    // The cluster may have taken an address again during the probe.
+    let served: BTreeMap<IpAddr, ServedAddress> = served_addresses(&cluster.current_cluster_view().state);
+    holders.retain(|address, _| !served.contains_key(address));
     send_announcements(&prober, own_mac, addresses, &holders)
 }
 

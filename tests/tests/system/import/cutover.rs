@@ -41,7 +41,12 @@ fn apply_file(bed: &TestBed, node: &str, toml: &str, options: &[&str]) -> CliOut
 }
 
 fn take_over(bed: &TestBed, toml: &str, options: &[&str]) -> CliOutput {
-    apply_file(bed, "lb1", toml, &[&["--take-over"], options].concat()).require_success("apply").unwrap()
+    // After a rollback, the addresses stay reserved until their owner has confirmed that it no longer serves them.
+    let output = wait_for("the addresses to be free", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let output = apply_file(bed, "lb1", toml, &[&["--take-over"], options].concat());
+        if output.stderr.contains("was the previous owner") { Err(output.stderr) } else { Ok(output) }
+    });
+    output.unwrap().require_success("apply").unwrap()
 }
 
 /// Waits until the cluster has rolled its first change back by itself, and returns the reason.

@@ -1,6 +1,7 @@
 //! The mistakes of a change night, beside a simple stand-in for the old balancer.
 
 use std::net::IpAddr;
+use std::thread::sleep;
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
@@ -60,6 +61,25 @@ fn gateway_and_addresses_of_the_nodes_are_never_taken_over() {
         bed.host("lb2").ipv4_address(SERVICE_SEGMENT),
         "own address of an unreachable node",
     );
+}
+
+/// The balancers announce the old machine in several rounds, each of which first probes for it.
+#[test]
+fn hand_back_announces_nothing_after_a_second_take_over() {
+    let (bed, _old, toml) = start_beside_other_balancer();
+    let count_announcements =
+        || ["lb1", "lb2"].map(|node| bed.cluster.node_log(node).matches("announced the machine").count());
+    take_over(&bed, &toml, &[]);
+    for pause_ms in [0, 0, 0, 300, 600, 900] {
+        bed.cluster.cli_expect_success("lb1", &["rollback"]).unwrap();
+        sleep(Duration::from_millis(pause_ms));
+        take_over(&bed, &toml, &[]);
+        let before = count_announcements();
+        wait_until_served_by(&bed, "bi1");
+        sleep(Duration::from_secs(1));
+        assert_eq!(count_announcements(), before, "after a pause of {pause_ms} ms");
+    }
+    assert_ne!(count_announcements(), [0, 0]);
 }
 
 #[test]

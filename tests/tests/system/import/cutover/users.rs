@@ -86,6 +86,9 @@ impl Drop for Users {
     fn drop(&mut self) {
         self.is_stopped.store(true, Ordering::Relaxed);
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        if thread::panicking() {
+            println!("the users have seen since the previous step: {:?}", self.tally.lock());
+        }
     }
 }
 
