@@ -160,6 +160,10 @@ impl Backend {
             Some(_) => return None,
             None => {}
         }
+        if head.is_visit() {
+            self.run_page(0).await;
+            return Some("HTTP/1.1 200 Page\r\ncontent-length: 4\r\n\r\npage".to_owned());
+        }
         let id: usize = head.header(ID_HEADER)?;
         if id != UNCOUNTED_ID && self.application.banned_address.get() != Some(&client) {
             let closes = self.closes_without_response(id);

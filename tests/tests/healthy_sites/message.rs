@@ -47,6 +47,10 @@ impl Head {
         self.0.split(' ').nth(1) == Some(CHECK_PATH)
     }
 
+    pub fn is_visit(&self) -> bool {
+        self.header::<String>("user-agent").is_some_and(|agent| agent.contains("komainu-visit"))
+    }
+
     pub fn status(&self) -> Option<u16> {
         self.0.split(' ').nth(1)?.parse().ok()
     }
