@@ -143,9 +143,12 @@ impl InvariantChecker {
         let first = state.history.front().map_or(0, |r| r.revision);
         let kept = || state.conflicts.iter().flat_map(|conflict| &conflict.state.events);
         for (revision, who) in self.acknowledged_changes.iter().filter(|(revision, _)| *revision >= first) {
+            let mut kept_revisions = state.conflicts.iter().filter_map(|c| c.state.find_revision(*revision));
             match state.revision(*revision) {
                 Some(r) if r.who == *who => {}
                 _ if kept().any(|event| event.who == *who) => {}
+                // A change that came from an earlier merge has a revision in the conflict, but no event.
+                _ if kept_revisions.any(|kept| kept.who == *who) => {}
                 found => {
                     return Err(format!(
                         "revision {revision} was acknowledged to {who}, but its author in the state is {:?}",

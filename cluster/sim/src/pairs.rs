@@ -267,7 +267,8 @@ mod tests {
     /// - 3173 (bug in the simulator): a loss hook was expected before the state of standalone mode
     ///   was on disk.
     /// - 178: a node that had not applied its promotion gave a change another revision number.
-    const REGRESSION_SEEDS: &[u64] = &[7738, 26, 10_643_420, 1829, 3173, 178];
+    /// - 61050324 (bug in the simulator): a change counted as lost although a conflict had its revision.
+    const REGRESSION_SEEDS: &[u64] = &[7738, 26, 10_643_420, 1829, 3173, 178, 61_050_324];
 
     #[test]
     fn regression_seeds_pass() {

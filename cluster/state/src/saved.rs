@@ -169,6 +169,11 @@ impl State {
 }
 
 impl SavedState {
+    /// Returns the revision with this number, if the saved history has it.
+    pub fn find_revision(&self, revision: u64) -> Option<&Arc<Revision>> {
+        self.history.iter().find(|saved| saved.revision == revision)
+    }
+
     /// Returns the configuration, in which every backend has an explicit administrative state.
     pub fn document_with_admin_states(&self) -> Document {
         let states: BTreeMap<(&str, &str), AdminState> =
