@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::DirBuilder;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -27,8 +27,8 @@ use super::quote::quote;
 use super::runtime_certificates::ChallengeResponses;
 use super::{config, servers};
 
-/// The limits of a copy, which keep it small.
-const GLOBAL_LIMITS: &str = "global\n  nbthread 1\n  maxconn 128\n";
+/// The connections of a copy, which keep it small.
+const MAX_CONNECTIONS: RawFd = 128;
 /// How long a copy may take to write its last log lines.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -76,7 +76,7 @@ impl SiteCopy {
         let binds =
             sockets.iter().map(|own| (format!("fd@{} accept-proxy", own.listen_fd.as_raw_fd()), None));
         let servers = servers::haproxy_servers_from_config(&document);
-        let mut text = GLOBAL_LIMITS.to_owned();
+        let mut text = render_global_limits(&sockets);
         text += &config::render(&model, &files.config_paths(None, binds), &servers);
         for (port, backend) in &plan.backend_by_client_port {
             let _ = writeln!(text, "  use-server {} if {{ src_port {port} }}", quote(backend));
@@ -111,6 +111,13 @@ impl SiteCopy {
         self.process.alerts_after_exit();
         Ok(self.failures.take())
     }
+}
+
+/// HAProxy has room for two descriptors per connection, and rejects a listener whose descriptor has a higher
+/// number. An inherited socket keeps its number, which is high if the daemon has many open files.
+fn render_global_limits(sockets: &[InterFrontendSocket]) -> String {
+    let highest_fd: RawFd = sockets.iter().map(|own| own.listen_fd.as_raw_fd()).max().unwrap_or(0);
+    format!("global\n  nbthread 1\n  maxconn {}\n", MAX_CONNECTIONS + highest_fd / 2)
 }
 
 /// Returns a service without the settings that depend on who the client is, and without retries, which would only
@@ -155,4 +162,42 @@ fn create_sockets(count: usize, run_dir: &Path) -> io::Result<Vec<InterFrontendS
     let sockets = (0..count).map(|_| InterFrontendSocket::new(&directory)).collect();
     std::fs::remove_dir(&directory)?;
     sockets
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::io::{Read, Write};
+    use std::os::unix::net::UnixStream;
+
+    use komainu_config::document;
+
+    use super::*;
+
+    #[test]
+    fn copy_responds_while_the_daemon_has_many_open_files() {
+        let text = "[[group]]\nname = 'web'\nvips = ['192.0.2.100']\n\
+                    [[service]]\nname = 'a'\ngroup = 'web'\nvip = '192.0.2.100'\nport = 80\nmode = 'http'\n\
+                    http = { responses = ['/* 200 hello'] }\n";
+        let plan = SiteCopyPlan {
+            site: document::parse("services.toml", text).unwrap().document.services.remove(0),
+            neighbours: Vec::new(),
+            backend_by_client_port: BTreeMap::new(),
+            keeps_auth_url: false,
+        };
+        let run_dir = std::env::temp_dir().join(format!("komainu-site-copy-{}", std::process::id()));
+        let _open_files: Vec<File> = (0..400).map(|_| File::open("/dev/null").unwrap()).collect();
+
+        let copy = SiteCopy::start(&plan, &run_dir).unwrap();
+        std::fs::remove_dir(&run_dir).unwrap();
+
+        let mut stream = UnixStream::connect(&copy.socket_paths()[&80]).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let request =
+            "PROXY TCP4 192.0.2.10 192.0.2.100 40000 80\r\nGET / HTTP/1.0\r\nHost: a.example\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        let outcome = stream.read_to_string(&mut response);
+        assert!(response.contains("hello"), "{outcome:?} {response:?} {:?}", copy.stop());
+    }
 }
