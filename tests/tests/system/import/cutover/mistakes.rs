@@ -70,12 +70,14 @@ fn hand_back_announces_nothing_after_a_second_take_over() {
     let count_announcements =
         || ["lb1", "lb2"].map(|node| bed.cluster.node_log(node).matches("announced the machine").count());
     take_over(&bed, &toml, &[]);
+    // The pauses move the take-over through the rounds. Without a pause, it meets a probe most often.
     for pause_ms in [0, 0, 0, 300, 600, 900] {
         bed.cluster.cli_expect_success("lb1", &["rollback"]).unwrap();
         sleep(Duration::from_millis(pause_ms));
         take_over(&bed, &toml, &[]);
         let before = count_announcements();
         wait_until_served_by(&bed, "bi1");
+        // The test expects that nothing happens, so it waits longer than a probe, which takes 400 ms.
         sleep(Duration::from_secs(1));
         assert_eq!(count_announcements(), before, "after a pause of {pause_ms} ms");
     }
