@@ -28,7 +28,7 @@ const MAX_LISTED_BACKENDS: usize = 20;
 /// The maximum number of changed services that the page describes. Those with problems come first.
 const MAX_DESCRIBED_SERVICES: usize = 3;
 /// The maximum number of lines of the diff, and of rows of traffic.
-const MAX_LISTED_LINES: usize = 6;
+const MAX_LISTED_LINES: usize = 5;
 
 /// The banner that is shown after a pending configuration change was confirmed or rolled back.
 const NO_PENDING_CHANGE_HTML: &str = "<p class=\"verdict off\" role=\"status\">The change was confirmed or rolled back. \
