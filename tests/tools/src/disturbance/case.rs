@@ -40,6 +40,9 @@ pub(super) enum Requirement {
     Harmless,
     /// No connection breaks, and no group runs a hook.
     Unnoticed,
+    /// As `Unnoticed`, but the standby of a pair may take the floating IP after 3 s, as keepalived does. It cannot
+    /// tell the cut from the loss of a hypervisor that held the owner and all backends.
+    UnnoticedExceptInPair,
 }
 
 /// A fault with its name and its requirement.
@@ -54,9 +57,9 @@ pub struct Disturbance {
 
 impl Disturbance {
     /// All disturbances, in the order in which they are run and printed.
-    pub const ALL: [Disturbance; 14] = {
+    pub const ALL: [Disturbance; 15] = {
         use Fault::{Blackout, CpuSteal, IsolatedStandby, PowerLoss, Stun};
-        use Requirement::{Harmless, NoWorseThanKeepalived, Unnoticed};
+        use Requirement::{Harmless, NoWorseThanKeepalived, Unnoticed, UnnoticedExceptInPair};
         use Role::{Owner, Standby, Witness};
         [
             Self::new("stun-owner-300ms", Stun(&[Owner], Duration::from_millis(300)), Harmless),
@@ -71,7 +74,8 @@ impl Disturbance {
             Self::new("blackout-1s", Blackout(Duration::from_secs(1)), Harmless),
             Self::new("blackout-2s", Blackout(Duration::from_secs(2)), Harmless),
             Self::new("blackout-3s", Blackout(Duration::from_secs(3)), NoWorseThanKeepalived),
-            Self::new("isolated-standby", IsolatedStandby(Duration::from_secs(5)), Unnoticed),
+            Self::new("isolated-standby-2s", IsolatedStandby(Duration::from_secs(2)), Unnoticed),
+            Self::new("isolated-standby", IsolatedStandby(Duration::from_secs(5)), UnnoticedExceptInPair),
             Self::new("power-loss", PowerLoss, NoWorseThanKeepalived),
         ]
     };

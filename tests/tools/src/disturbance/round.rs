@@ -37,7 +37,7 @@ const VIP_PROBE_INTERVAL: Duration = Duration::from_millis(25);
 #[derive(Debug)]
 pub(super) struct Measurements {
     pub owner: &'static str,
-    fault_periods: Vec<FaultPeriod>,
+    pub fault_periods: Vec<FaultPeriod>,
     pub broken_connections: Vec<BrokenConnection>,
     /// One line for each hook run.
     pub hook_runs: String,

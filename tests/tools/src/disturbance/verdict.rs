@@ -1,9 +1,19 @@
 //! Judges the rounds of a disturbance.
 
+use std::time::{Duration, Instant};
+
+use komainu_lab::vip_monitor::SplitBrainPeriod;
+
 use super::case::{Disturbance, Requirement};
+use super::fault::FaultPeriod;
 use super::round::Measurements;
 use super::service::{Group, Service};
 use super::site::SiteKind;
+
+/// The manual promises that the standby of a pair leaves the floating IP alone for this long.
+const WAIT_FOR_OWNER: Duration = Duration::from_secs(3);
+/// After the repair, one of two owners must yield within this time.
+const TIME_TO_YIELD: Duration = Duration::from_secs(1);
 
 /// The results of one disturbance on one kind of site.
 pub(super) struct CaseResult<'a> {
@@ -46,19 +56,22 @@ pub(super) fn find_violations(
     if site.is_keepalived() {
         return violations;
     }
-    if !round.split_brain_periods.is_empty() {
+    let may_take_floating_ip: bool = requirement == Requirement::UnnoticedExceptInPair && !site.has_witness();
+    let is_allowed = |period: &SplitBrainPeriod| {
+        may_take_floating_ip && is_floating_ip_in_cut(period, &round.fault_periods[0])
+    };
+    if !round.split_brain_periods.iter().all(is_allowed) {
         violations.push("a VIP had two owners".to_owned());
     }
     let mut broken = round.broken_connections.len();
     let groups_without_hook_runs: &[Group] = match requirement {
         Requirement::NoWorseThanKeepalived => return violations,
         Requirement::Harmless => &[Group::Floating],
-        // The standby of a pair takes the floating IP after 3 s, as keepalived does.
-        Requirement::Unnoticed if !site.has_witness() => {
+        Requirement::UnnoticedExceptInPair if may_take_floating_ip => {
             broken -= round.count_broken(Service::Floating);
             &[Group::Web]
         }
-        Requirement::Unnoticed => &Group::ALL,
+        Requirement::Unnoticed | Requirement::UnnoticedExceptInPair => &Group::ALL,
     };
     if broken > 0 {
         violations.push(format!("{broken} connections broke"));
@@ -67,4 +80,33 @@ pub(super) fn find_violations(
         violations.push(format!("the group {} ran a hook", group.name()));
     }
     violations
+}
+
+/// Returns whether the two owners had the floating IP, and only from the end of the standby's wait until the repair.
+fn is_floating_ip_in_cut(period: &SplitBrainPeriod, cut: &FaultPeriod) -> bool {
+    let earliest: Instant = cut.start + WAIT_FOR_OWNER;
+    let latest: Instant = cut.end.unwrap_or(cut.start) + TIME_TO_YIELD;
+    period.vip == Group::Floating.vip() && period.started_at >= earliest && period.ended_at <= latest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_floating_ip_may_have_two_owners_and_only_between_the_wait_and_the_repair() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let cut = FaultPeriod { start, end: Some(at(5000)), stopped_hosts: Vec::new() };
+        let is_allowed = |group: Group, ms| {
+            let hosts = ["lb1".to_owned(), "lb2".to_owned()];
+            let period =
+                SplitBrainPeriod { vip: group.vip(), started_at: at(ms), ended_at: at(ms + 25), hosts };
+            is_floating_ip_in_cut(&period, &cut)
+        };
+        assert!(is_allowed(Group::Floating, 3400));
+        assert!(!is_allowed(Group::Web, 3400));
+        assert!(!is_allowed(Group::Floating, 2900));
+        assert!(!is_allowed(Group::Floating, 6000));
+    }
 }
