@@ -294,6 +294,17 @@ impl Site {
         self.quirks.iter().any(|quirk| matches!(quirk, Quirk::GracefulStop { .. } | Quirk::NotReady { .. }))
     }
 
+    /// Returns whether the first backend alone pauses for longer than the administrator lets a response take.
+    pub fn first_backend_exceeds_response_timeout(&self) -> bool {
+        let Some(timeout_ms) = self.config.response_ms else { return false };
+        self.quirks.iter().any(|quirk| match quirk {
+            Quirk::Pause { scope: Scope::FirstBackend, during } => {
+                during.iter().any(|pause| pause.end - pause.start > timeout_ms)
+            }
+            _ => false,
+        })
+    }
+
     /// Returns whether the network on `side` has a quirk.
     pub fn has_network_quirk(&self, side: Side) -> bool {
         self.quirks.iter().any(|quirk| match quirk {
