@@ -8,6 +8,9 @@ use super::http1::Response;
 /// The line after which an observation has the client's side.
 pub const CLIENT_HEADING: &str = "the client received:\n";
 pub const TIMEOUT: &str = "nothing in time";
+const CLOSED: &str = "the end of the connection";
+/// The proxy reads at most this much of a request before it rejects the headers.
+const BUFFER_BYTES: usize = 32_768;
 
 /// `received` has the requests that reached a backend.
 pub fn describe(
@@ -17,9 +20,11 @@ pub fn describe(
     response: &io::Result<Response>,
 ) -> String {
     let response = match response {
+        // The proxy closes with unread data, so a reset can overtake its rejection.
+        Ok(response) if exceeds_buffer(request) && response.text.starts_with("HTTP/1.1 400 ") => CLOSED,
         Ok(response) => &response.text,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => TIMEOUT,
-        Err(_) => "the end of the connection",
+        Err(_) => CLOSED,
     };
     let mut text = format!("{}\n{CLIENT_HEADING}{response}", received.join("\n"));
     if is_rejected_upload(request, received) {
@@ -49,6 +54,11 @@ pub fn hide_challenge(text: &str, token: &str, response: &str) -> String {
 /// the whole body happens to have arrived.
 pub fn is_rejected_upload(request: &Request, received: &[String]) -> bool {
     request.body_length > 0 && !received.iter().any(|text| text.starts_with("be"))
+}
+
+fn exceeds_buffer(request: &Request) -> bool {
+    let header_bytes: usize = request.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    request.target.len() + header_bytes > BUFFER_BYTES
 }
 
 fn remove_header(text: &str, prefix: &str) -> String {

@@ -124,6 +124,10 @@ impl RequestGenerator {
         if is_respelled && listener.has_key("redirects = [") {
             request.target = ordinary_target;
         }
+        // HAProxy holds such a body until the tunnel exists, so the timeouts of the backend and the client would race.
+        if request.method == "CONNECT" {
+            request.body_length = 0;
+        }
         // Whether HAProxy can repeat a request with a body depends on when the body arrives.
         let may_close = request.body_length == 0 || request.method == "POST";
         request.reply = replies::generate(&mut self.rng, may_close);
