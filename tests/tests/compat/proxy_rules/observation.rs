@@ -8,7 +8,8 @@ use super::http1::Response;
 /// The line after which an observation has the client's side.
 pub const CLIENT_HEADING: &str = "the client received:\n";
 pub const TIMEOUT: &str = "nothing in time";
-const CLOSED: &str = "the end of the connection";
+/// If the proxy rejects a request without reading all of it, a reset can overtake the response.
+const RESET: &str = "the end of the connection, with unread data";
 /// The proxy reads at most this much of a request before it rejects the headers.
 const BUFFER_BYTES: usize = 32_768;
 
@@ -20,11 +21,10 @@ pub fn describe(
     response: &io::Result<Response>,
 ) -> String {
     let response = match response {
-        // The proxy closes with unread data, so a reset can overtake its rejection.
-        Ok(response) if exceeds_buffer(request) && response.text.starts_with("HTTP/1.1 400 ") => CLOSED,
         Ok(response) => &response.text,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => TIMEOUT,
-        Err(_) => CLOSED,
+        Err(_) if exceeds_buffer(request) || is_rejected_upload(request, received) => RESET,
+        Err(_) => "the end of the connection",
     };
     let mut text = format!("{}\n{CLIENT_HEADING}{response}", received.join("\n"));
     if is_rejected_upload(request, received) {
@@ -43,6 +43,13 @@ pub fn describe(
         text = swap(&swap(&text, "be1", "be2"), "192.0.2.11", "192.0.2.12");
     }
     text
+}
+
+/// Returns whether the backends saw the same, and a reset took the response from one of the two clients.
+pub fn differ_by_reset(one: &str, other: &str) -> bool {
+    let (one_backends, one_client) = one.split_once(CLIENT_HEADING).unwrap();
+    let (other_backends, other_client) = other.split_once(CLIENT_HEADING).unwrap();
+    one_backends == other_backends && [one_client, other_client].contains(&RESET)
 }
 
 /// Replaces the random parts of an ACME challenge.
