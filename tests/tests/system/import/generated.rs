@@ -156,6 +156,12 @@ impl Bench {
             for (service, index) in table["service"].as_array_mut().unwrap().iter_mut().zip(0..) {
                 service["name"] = format!("s{}-{index}", case.seed).into();
                 service["group"] = "all".into();
+                // A service on the port of an earlier round counts as renamed, so its backends would stay disabled.
+                for backend in
+                    service.get_mut("backend").and_then(toml::Value::as_array_mut).into_iter().flatten()
+                {
+                    backend.as_table_mut().unwrap().entry("admin").or_insert("enabled".into());
+                }
             }
             text += &table.to_string();
         }
