@@ -45,11 +45,13 @@ pub fn describe(
     text
 }
 
-/// Returns whether the backends saw the same, and a reset took the response from one of the two clients.
+/// Returns whether the backends saw the same, and one client got a reset instead of the other's status 400.
 pub fn differ_by_reset(one: &str, other: &str) -> bool {
     let (one_backends, one_client) = one.split_once(CLIENT_HEADING).unwrap();
     let (other_backends, other_client) = other.split_once(CLIENT_HEADING).unwrap();
-    one_backends == other_backends && [one_client, other_client].contains(&RESET)
+    let clients = [one_client, other_client];
+    let has_rejection = clients.iter().any(|client| client.starts_with("HTTP/1.1 400 "));
+    one_backends == other_backends && has_rejection && clients.contains(&RESET)
 }
 
 /// Replaces the random parts of an ACME challenge.

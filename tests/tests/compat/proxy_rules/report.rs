@@ -9,7 +9,7 @@ const MAX_SHOWN_DIFFERENCES: usize = 8;
 const MAX_SHOWN_LINES: usize = 40;
 const MAX_SHOWN_LINE_CHARACTERS: usize = 1200;
 /// About one response in 100,000 is lost to a reset. More of them would be a change of behaviour.
-const MAX_RESETS: usize = 2;
+const MAX_RESETS: usize = 1;
 const RETRY: &str = "retry";
 /// A run that lacks one of these outcomes has not exercised the rules.
 const EXPECTED_OUTCOMES: [&str; 14] = [
