@@ -157,9 +157,8 @@ impl Bench {
                 service["name"] = format!("s{}-{index}", case.seed).into();
                 service["group"] = "all".into();
                 // A service on the port of an earlier round counts as renamed, so its backends would stay disabled.
-                for backend in
-                    service.get_mut("backend").and_then(toml::Value::as_array_mut).into_iter().flatten()
-                {
+                let backends = service.get_mut("backend").and_then(toml::Value::as_array_mut);
+                for backend in backends.into_iter().flatten() {
                     backend.as_table_mut().unwrap().entry("admin").or_insert("enabled".into());
                 }
             }
