@@ -63,6 +63,8 @@ pub struct Simulation {
     admissions: HashMap<u32, Admission>,
     forwarded_packets: Vec<ForwardedPacket>,
     clients_with_data_in_syn: BTreeSet<SocketAddr>,
+    /// The clients whose connection has moved to another backend, and whose next SYN has not been forwarded.
+    moved_clients: BTreeSet<SocketAddr>,
     /// The generation of each backend state slot. When a slot gets a new generation, its eBPF
     /// counters are reset.
     backend_generations: HashMap<u32, u32>,
@@ -139,6 +141,7 @@ impl Simulation {
             admissions: HashMap::new(),
             forwarded_packets: Vec::new(),
             clients_with_data_in_syn: BTreeSet::new(),
+            moved_clients: BTreeSet::new(),
             backend_generations: HashMap::new(),
             seed: 0,
             frame_count: 0,
@@ -186,6 +189,8 @@ impl Simulation {
         self.ebpf_counters = self.initial_ebpf_counters;
         self.slow_path_engine.set_flow_cache(Box::new(EbpfFlowTableWriter::new(Arc::clone(&self.maps))));
         self.forwarded_packets.clear();
+        self.clients_with_data_in_syn.clear();
+        self.moved_clients.clear();
         self.backend_generations.clear();
         self.flow_counts_may_differ_until_ns = 0;
         loop {
@@ -298,6 +303,14 @@ impl Simulation {
         if is_repeated && facts_before.is_offloaded_to_ebpf {
             return;
         }
+        // The program learns of a move only from the flow on the new backend. If that flow is removed before
+        // the client repeats its SYN, the program asks the scheduler, whereas the engine still prefers the
+        // new backend. Both choices are valid, because no backend has accepted the connection.
+        let syn_sender = slow_path_rules::sender_of_syn(&frame.bytes);
+        let has_moved = syn_sender.is_some_and(|client| self.moved_clients.contains(&client));
+        if has_moved && !facts_before.is_tracked {
+            return;
+        }
         // Do not send GSO packets to tunnel services. `BPF_PROG_TEST_RUN` cannot set the GSO type,
         // and without it the kernel refuses to encapsulate the packet.
         if matches!(facts_before.mode_and_direction, Some((Mode::Tunnel(_), _))) {
@@ -314,6 +327,7 @@ impl Simulation {
         let expected = engine_output_frame(&self.reference_engine, verdict, expected);
 
         let is_forwarded = matches!(verdict, Verdict::Forward { .. });
+        self.update_moved_clients(syn_sender.filter(|_| is_forwarded));
         let ran = self.run_ebpf_program(
             &frame.bytes,
             frame.gso_size,
@@ -413,7 +427,9 @@ impl Simulation {
                     }
                     None => {
                         assert!(
-                            verdict == Verdict::NotOurs || is_hidden_by_socket_filter(&frame.bytes),
+                            verdict == Verdict::NotOurs
+                                || is_hidden_by_socket_filter(&frame.bytes)
+                                || slow_path_rules::is_truncated_neighbour_discovery(&frame.bytes),
                             "only the program passed the frame to the kernel: {}",
                             what()
                         );
@@ -462,6 +478,16 @@ impl Simulation {
         }
         if self.frame_count.is_multiple_of(50) {
             self.compare_counters();
+        }
+    }
+
+    /// Adds the clients that the last frame has moved, and removes the client whose SYN it has forwarded.
+    fn update_moved_clients(&mut self, forwarded_syn_sender: Option<SocketAddr>) {
+        let failures = self.reference_engine.take_failures();
+        let moves = failures.iter().filter(|failure| failure.is_redispatched);
+        self.moved_clients.extend(moves.map(|failure| failure.client));
+        if let Some(client) = forwarded_syn_sender {
+            self.moved_clients.remove(&client);
         }
     }
 

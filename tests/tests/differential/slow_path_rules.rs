@@ -166,6 +166,21 @@ pub fn starts_flow(frame: &[u8]) -> bool {
     matches!(dissect(frame).map(|d| d.network_layer), Ok(NetworkLayer::Ip(ip)) if is_syn_or_datagram(Some(&ip)))
 }
 
+/// Returns whether the IPv6 header cuts a neighbour discovery message off within its first eight bytes.
+/// The engine drops such a message. The program leaves it to the kernel, which drops it too.
+pub fn is_truncated_neighbour_discovery(frame: &[u8]) -> bool {
+    let is_ipv6 = matches!(frame.get(12..14), Some([0x86, 0xdd]));
+    let is_short_icmp = matches!(frame.get(18..21), Some([0, 0..8, 58]));
+    is_ipv6 && is_short_icmp && matches!(frame.get(54), Some(133..=137))
+}
+
+/// Returns the source of the frame if it is a SYN.
+pub fn sender_of_syn(frame: &[u8]) -> Option<SocketAddr> {
+    let NetworkLayer::Ip(ip) = dissect(frame).ok()?.network_layer else { return None };
+    let Transport::Tcp { src_port, flags, .. } = ip.transport else { return None };
+    flags.is_initial_syn().then_some(SocketAddr::new(ip.src, src_port))
+}
+
 /// Returns the source of the frame if it is a SYN with data.
 pub fn sender_of_syn_with_data(frame: &[u8]) -> Option<SocketAddr> {
     let NetworkLayer::Ip(ip) = dissect(frame).ok()?.network_layer else { return None };
