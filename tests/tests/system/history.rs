@@ -89,9 +89,13 @@ fn find_slow_backend_after_restarts(seconds: u64) -> (TestBed, u64) {
         bed.cluster.start(node).unwrap();
         bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let service = wait_for("the restarted node to have its history", CLUSTER_STATE_WAIT_TIMEOUT, || {
-            Some(report(&bed, node))
-                .filter(|service| service["total"]["connections"] == sent)
-                .ok_or(node.clone())
+            let service = report(&bed, node);
+            let total = &service["total"]["connections"];
+            if *total == sent {
+                Ok(service)
+            } else {
+                Err(format!("{node} reports {total} of {sent} requests"))
+            }
         })
         .unwrap();
         let times = &service["backends"][0]["total"]["response_times"];
