@@ -8,6 +8,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use komainu_cluster::store::{self, Store};
 use komainu_config::NodeConfig;
@@ -136,6 +137,7 @@ fn assert_previous_release_rejects(state: &State) {
 fn assert_previous_release_reads(step: &Step, write: StoreWrite) {
     let state = &step.after;
     let directory = write_store(state, &write);
+    let started_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     let witness = Witness::start(directory.path(), state);
     let status = wait_for("the previous release to apply its log", || {
         let metrics = witness.metrics().unwrap_or_default();
@@ -150,9 +152,11 @@ fn assert_previous_release_reads(step: &Step, write: StoreWrite) {
     assert_eq!(export["document"], json!(state.export_active_config()));
     // Nodes compare their events to find out whether they have diverged.
     let events = witness.run("events").unwrap();
-    let indexes =
-        events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["index"].as_u64().unwrap());
-    assert!(indexes.filter(|index| *index > 0).eq(state.events.iter().map(|event| event.index)), "{events}");
+    let listed = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    // The node adds its own events, such as a stall of a busy machine.
+    let stored = listed.filter(|event| event["at_unix_ms"].as_u64().unwrap() < started_ms);
+    let indexes = stored.map(|event| event["index"].as_u64().unwrap());
+    assert!(indexes.eq(state.events.iter().map(|event| event.index)), "{events}");
 }
 
 /// A daemon of the previous release.
