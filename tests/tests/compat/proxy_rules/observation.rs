@@ -12,6 +12,8 @@ pub const TIMEOUT: &str = "nothing in time";
 const RESET: &str = "the end of the connection, with unread data";
 /// The proxy reads at most this much of a request before it rejects the headers.
 const BUFFER_BYTES: usize = 32_768;
+/// Longer headers may reach the proxy in several parts.
+const SEGMENT_BYTES: usize = 1200;
 
 /// `received` has the requests that reached a backend.
 pub fn describe(
@@ -35,6 +37,11 @@ pub fn describe(
     if protocol == Protocol::Http2 && request.header("Upgrade").is_some() {
         // HAProxy draws a random key when it translates a WebSocket request to HTTP/1.1.
         text = remove_header(&text, "sec-websocket-");
+    }
+    let offers_h2c_first = request.header("Upgrade").is_some_and(|offer| offer.starts_with("h2c,"));
+    if offers_h2c_first && head_bytes(request) > SEGMENT_BYTES {
+        // HAProxy 3.0 removes `h2c` in its buffer. If the headers arrive in parts, the old value's end remains.
+        text = remove_header(&text, "upgrade:");
     }
     let names_backend = request.header("Cookie").is_some_and(|cookie| cookie.contains("SRV=be"));
     let first_backend = received.iter().find(|text| text.starts_with("be"));
@@ -66,8 +73,12 @@ pub fn is_rejected_upload(request: &Request, received: &[String]) -> bool {
 }
 
 fn exceeds_buffer(request: &Request) -> bool {
+    head_bytes(request) > BUFFER_BYTES
+}
+
+fn head_bytes(request: &Request) -> usize {
     let header_bytes: usize = request.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-    request.target.len() + header_bytes > BUFFER_BYTES
+    request.target.len() + header_bytes
 }
 
 fn remove_header(text: &str, prefix: &str) -> String {
