@@ -38,7 +38,8 @@ fn failover_deadline(fault: Fault, gateway: GatewayRole, is_rate_limited: bool) 
 /// Applies a fault to some balancers, checks which groups move, and repairs the fault.
 fn check_fault(site: &mut Site, position: usize, fault: Fault, victims: &[u64]) -> Result<(), String> {
     let network = &site.networks[position];
-    let deadline = failover_deadline(fault, network.gateway_role, network.rate_limit.is_some());
+    let rate_limit = network.rate_limit;
+    let deadline = failover_deadline(fault, network.gateway_role, rate_limit.is_some());
     let has_healthy_balancer = site.running_balancers().iter().any(|node| !victims.contains(node));
     // The loss of a node's only link moves its groups at once, even if the other nodes report theirs a moment later.
     let may_move = fault == Fault::NoLink && site.networks.len() == 1 && !has_healthy_balancer;
@@ -59,7 +60,7 @@ fn check_fault(site: &mut Site, position: usize, fault: Fault, victims: &[u64]) 
         if !is_count_right || must_move && victims.contains(&new_owner) {
             return Err(format!(
                 "{fault:?} of {victims:?} on network {position}: {group:?} of {owner} moved {moves} times, and \
-                 was on {new_owner} at the deadline"
+                 was on {new_owner} at the deadline; the gateway's limit is {rate_limit:?}"
             ));
         }
     }
