@@ -27,6 +27,9 @@ const METRICS_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHO
 /// The backends' gateway in mode `nat-transparent`.
 const INSIDE_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 151));
 const ADDRESS_LIST_NAME: &str = "clients";
+/// On a slow machine, the generator stalls the daemons for longer than the default lease, and the group would
+/// leave the generator's cable. The heartbeats keep their default interval, so their cost stays the same.
+const TIMING: &str = "[timing]\nlease_ms = 1000\nelection_ms = [1200, 1500]\n";
 
 /// The builds of `komainu` that take turns.
 #[derive(Clone, Copy, Debug)]
@@ -225,6 +228,9 @@ fn start_daemons(lab: Lab, binary: &Path, kind: DataPathKind) -> Result<Cluster>
         let table = format!("[service]\ninterface = \"eth0\"\nlane = \"{lane}\"\ngateway = \"{gateway}\"\n");
         cluster.append_node_config(node, &table)?;
         cluster.append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))?;
+    }
+    for node in [OWNER, STANDBY, WITNESS] {
+        cluster.append_node_config(node, TIMING)?;
     }
     cluster.start_all()?;
     cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
