@@ -9,18 +9,19 @@ from pathlib import Path
 from tempfile import mkdtemp
 
 from budgets import check_ci_budget
-from execution import Executor, treat_sigterm_as_interrupt
+from execution import IS_ROOT, Executor, treat_sigterm_as_interrupt
 from jobs import Job, group_into_jobs
 from matching import Test, assign_tests, check_programs, names_program
 from modules import check_modules
 from programs import Program, Target, build, find_targets
 from report import format_coverage, print_release_plan, print_results, print_tests
-from scheduling import in_background, run_in_order, run_overlapping, run_resuming
+from scheduling import IDLE_PRIORITY, in_background, run_in_order, run_overlapping, run_resuming
 from table import OPTIMISED_DAEMON, TABLE_PATH, Row, RunnerError, parse_table
 
 LOG_DIRECTORY: Path = Path("target/test-logs")
 # Short jobs limit what the release test loses if a test hangs or the machine fails.
 RELEASE_JOB_SECONDS: int = 600
+NO_TEST: str = "no test is selected"
 
 
 @dataclass
@@ -60,6 +61,11 @@ def select_rows(rows: list[Row], mode: str, suites: list[str]) -> list[Row]:
     return rows
 
 
+def select_tests(tests: list[Test], rows: list[Row], text: str) -> list[Test]:
+    lines = {row.line for row in rows}
+    return [test for test in tests if test.row.line in lines and text in test.name]
+
+
 def with_optimised_daemon(row: Row) -> Row:
     """A command names the programs that it runs, so it stays as it is."""
     if row.command or "debug" in row.flags or OPTIMISED_DAEMON in row.needs:
@@ -80,6 +86,27 @@ def build_beside(early: list[Job], targets: list[Target], rows: list[Row], execu
     return programs
 
 
+def run_core(
+    arguments: argparse.Namespace, executor: Executor, plan: Plan, all_rows: list[Row], targets: list[Target]
+) -> list[str]:
+    """Compiles the libraries' unit tests while the system tests run, because those mostly wait."""
+    rows = select_rows(all_rows, arguments.mode, arguments.suites)
+    errors: list[str] = []
+
+    def build_jobs(chosen: list[Target], prefix: list[str]) -> list[Job]:
+        tests, mismatches = assign_tests(all_rows, build(chosen, arguments.profile, prefix))
+        errors.extend(mismatches)
+        jobs = group_into_jobs(select_tests(tests, rows, arguments.only))
+        plan.jobs += jobs
+        return jobs
+
+    program_jobs = build_jobs([target for target in targets if not target.is_library], [])
+    with in_background(lambda: run_in_order(executor, program_jobs)):
+        library_jobs = build_jobs([target for target in targets if target.is_library], IDLE_PRIORITY)
+    run_in_order(executor, library_jobs)
+    return errors if plan.jobs else [*errors, NO_TEST]
+
+
 def run(arguments: argparse.Namespace, executor: Executor, plan: Plan) -> list[str]:
     """Fills the plan and runs its jobs. Returns the errors in the table."""
     table = parse_table(TABLE_PATH.read_text())
@@ -89,6 +116,9 @@ def run(arguments: argparse.Namespace, executor: Executor, plan: Plan) -> list[s
     all_targets = find_targets()
     errors = check_programs(all_rows, all_targets)
     targets = [target for target in all_targets if any(names_program(row, all_rows, target.name) for row in rows)]
+    # sudo starts each test in a new session, and the idle priority counts only within one.
+    if arguments.mode == "core" and IS_ROOT and not arguments.list:
+        return errors + run_core(arguments, executor, plan, all_rows, targets)
     if arguments.mode == "ci" and not arguments.list:
         early_rows = [row for row in rows if row.command and "early" in row.flags]
         plan.jobs += group_into_jobs([Test(row, None, row.command) for row in early_rows])
@@ -101,14 +131,13 @@ def run(arguments: argparse.Namespace, executor: Executor, plan: Plan) -> list[s
     errors += mismatches + check_ci_budget(tests)
     if arguments.mode in ("ci", "release") and not arguments.suites:
         errors += check_modules(all_rows, table.exemptions, all_targets, tests)
-    lines = {row.line for row in rows}
-    selected = [test for test in tests if test.row.line in lines and arguments.only in test.name]
+    selected = select_tests(tests, rows, arguments.only)
     if is_release:
         plan.long_runs = [test for test in selected if test.row.when == "long"]
         selected = [test for test in selected if test.row.when != "long"]
         print_release_plan(selected, arguments.seed)
     if not selected and not plan.jobs:
-        return [*errors, "no test is selected"]
+        return [*errors, NO_TEST]
     if arguments.list:
         print_tests(selected)
     if arguments.list or is_release and errors:

@@ -21,6 +21,10 @@ class Target:
     directory: Path
     cargo_option: str
 
+    @property
+    def is_library(self) -> bool:
+        return self.cargo_option == "--lib"
+
 
 @dataclass(frozen=True)
 class Program:

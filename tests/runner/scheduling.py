@@ -11,6 +11,8 @@ from jobs import Job
 from results import load_passed, result_file, save_passed
 from table import OPTIMISED_DAEMON
 
+IDLE_PRIORITY: list[str] = ["chrt", "--idle", "0"]
+
 
 @contextmanager
 def in_background(work: Callable[[], None]) -> Iterator[None]:
@@ -41,7 +43,7 @@ def run_overlapping(executor: Executor, jobs: list[Job]) -> None:
         # sudo starts each test in a new session, and the idle priority counts only within one.
         run_in_order(executor, idle + rest + last)
         return
-    idle_executor = replace(executor, shows_output=False, prefix=["chrt", "--idle", "0"])
+    idle_executor = replace(executor, shows_output=False, prefix=IDLE_PRIORITY)
 
     def run_idle_work() -> None:
         run_in_order(idle_executor, idle)
