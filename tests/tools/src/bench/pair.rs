@@ -29,7 +29,7 @@ const INSIDE_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 151));
 const ADDRESS_LIST_NAME: &str = "clients";
 /// On a slow machine, the generator stalls the daemons for longer than the default lease, and the group would
 /// leave the generator's cable. The heartbeats keep their default interval, so their cost stays the same.
-const TIMING: &str = "[timing]\nlease_ms = 1000\nelection_ms = [1200, 1500]\n";
+const TIMING: &str = "[timing]\nlease_ms = 3000\nelection_ms = [3500, 4000]\n";
 
 /// The builds of `komainu` that take turns.
 #[derive(Clone, Copy, Debug)]
