@@ -92,6 +92,8 @@ pub(crate) struct GatewayContact {
     pub(crate) mac: Option<MacAddress>,
     kind: GatewayKind,
     rounds_to_skip: u32,
+    /// The number of rounds since the latest response that were left out.
+    skipped_rounds: u32,
 }
 
 impl GatewayContact {
@@ -103,18 +105,21 @@ impl GatewayContact {
             mac: None,
             kind,
             rounds_to_skip: 0,
+            skipped_rounds: 0,
         }
     }
 
     pub(crate) fn begin_round(&mut self) {
         self.is_awaited = self.rounds_to_skip == 0;
         self.rounds_to_skip = self.rounds_to_skip.saturating_sub(1);
+        self.skipped_rounds = self.skipped_rounds.saturating_add(u32::from(!self.is_awaited));
     }
 
     /// Records the result of the current round. On a network that `is_lossy`, no rate limit explains a gap.
     pub(crate) fn record(&mut self, has_responded: bool, is_lossy: bool) {
         let rule = self.kind.rule();
         if has_responded {
+            self.skipped_rounds = 0;
             let ends_gap = self.history.responses == 0 && !is_lossy;
             let pause = if ends_gap { rule.pause_after_gap } else { rule.pause_after_response };
             self.rounds_to_skip = self.rounds_to_skip.max(pause);
@@ -141,11 +146,19 @@ impl GatewayContact {
         };
     }
 
-    /// Leaves a responding gateway to another balancer for a while.
+    /// Leaves a responding gateway to another balancer for a while. A pause is not extended, because this node
+    /// must notice in time if the gateway has failed.
     pub(crate) fn pause_for_peer(&mut self) {
-        if self.history.responses > 0 {
-            self.rounds_to_skip = self.rounds_to_skip.max(self.kind.rule().pause_after_gap);
+        if self.history.responses > 0 && self.rounds_to_skip == 0 {
+            self.rounds_to_skip = self.kind.rule().pause_after_gap;
         }
+    }
+
+    /// Returns whether the latest probe has failed, and the latest response is too old to contradict another
+    /// balancer's doubt. Under a rate limit, the gateway may still be up.
+    pub(crate) fn is_silent(&self) -> bool {
+        let silent_rounds: u32 = self.history.misses.saturating_add(self.skipped_rounds);
+        self.history.misses > 0 && silent_rounds >= MISSES_UNTIL_DOUBT
     }
 
     /// Returns whether the gateway is down, although another balancer reaches it.

@@ -91,6 +91,7 @@ impl NetworkJudge {
         let [links, neighbours, gateway] = &mut measurements;
         for (host, services) in self.layout.gateways_of_group(group) {
             match self.group_gateway_health(host) {
+                Health::Up if self.shares_doubt(group, host) => gateway.uncertain_services += services,
                 Health::Up => {}
                 Health::Unknown => gateway.uncertain_services += services,
                 Health::Down => gateway.failing_services += services,
@@ -126,6 +127,13 @@ impl NetworkJudge {
 
     pub(crate) fn group_gateway_health(&self, host: Host) -> Health {
         self.gateways.get(&(host, GatewayKind::Group)).map_or(Health::Unknown, |gateway| gateway.health)
+    }
+
+    /// Returns whether another balancer doubts a gateway of the group, and this node cannot contradict it. The
+    /// balancers take turns under a rate limit, so they reach their limits of misses many rounds apart.
+    fn shares_doubt(&self, group: GroupId, host: Host) -> bool {
+        let is_doubted: bool = self.gateway_doubts.iter().any(|(_, doubted)| *doubted == group);
+        is_doubted && self.gateways.get(&(host, GatewayKind::Group)).is_some_and(GatewayContact::is_silent)
     }
 
     /// Returns the probed routers of one use of an interface, each with its number of services.

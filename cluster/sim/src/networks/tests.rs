@@ -56,6 +56,40 @@ fn gateways_with_a_rate_limit_move_no_group() {
     }
 }
 
+/// Returns a site with two or three balancers, on which a group's gateway has limited its rate for a while.
+fn site_with_limited_group_gateway(seed: u64) -> Site {
+    let mut random = Random(seed);
+    let roles = [PAIR_AND_WITNESS.roles, &[Role::Balancer; 3]][random.below(2) as usize];
+    let mut site = Site::form(seed, SiteShape { roles, ..PAIR_AND_WITNESS }).unwrap();
+    let longest_interval = SECOND / (site.running_balancers().len() as u64 - 1);
+    site.networks[1].gateway_ignores_pings = random.below(2) == 0;
+    site.networks[1].rate_limit = Some(RateLimit::new(random.between(200 * MS, longest_interval)));
+    site.run_for(random.between(12 * SECOND, 30 * SECOND)).unwrap();
+    site
+}
+
+/// The balancers take turns under the limit, so their counts of misses differ when the gateway fails. In seed 125,
+/// a standby has just begun a pause.
+#[test]
+fn group_stays_when_its_limited_gateway_fails_for_all_balancers() {
+    for seed in [4, 11, 29, 125] {
+        let mut site = site_with_limited_group_gateway(seed);
+        let balancers = site.running_balancers();
+        assert_eq!(check_fault(&mut site, 1, Fault::NoPathToGateway, &balancers), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn group_still_leaves_an_owner_that_alone_loses_a_limited_gateway() {
+    for seed in [4, 29] {
+        let mut site = site_with_limited_group_gateway(seed);
+        let owner = owner_on(&site, 1);
+        site.networks[1].faults.insert(owner, Fault::NoPathToGateway);
+        site.run_for(22 * SECOND).unwrap();
+        assert_ne!(owner_on(&site, 1), owner, "seed {seed}");
+    }
+}
+
 /// Returns a site on one network whose gateway has had a limit of two responses a second for 30 s.
 fn site_with_contested_gateway(seed: u64) -> Site {
     let names_node_gateway = seed.is_multiple_of(2);
