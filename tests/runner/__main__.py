@@ -4,6 +4,7 @@ import argparse
 import os
 import sys
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import mkdtemp
@@ -13,9 +14,9 @@ from execution import IS_ROOT, Executor, treat_sigterm_as_interrupt
 from jobs import Job, group_into_jobs
 from matching import Test, assign_tests, check_programs, names_program
 from modules import check_modules
-from programs import Program, Target, build, find_targets
+from programs import Program, Target, build, build_each, find_targets
 from report import format_coverage, print_release_plan, print_results, print_tests
-from scheduling import IDLE_PRIORITY, in_background, run_in_order, run_overlapping, run_resuming
+from scheduling import IDLE_PRIORITY, in_background, run_as_produced, run_in_order, run_overlapping, run_resuming
 from table import OPTIMISED_DAEMON, TABLE_PATH, Row, RunnerError, parse_table
 
 LOG_DIRECTORY: Path = Path("target/test-logs")
@@ -89,21 +90,27 @@ def build_beside(early: list[Job], targets: list[Target], rows: list[Row], execu
 def run_core(
     arguments: argparse.Namespace, executor: Executor, plan: Plan, all_rows: list[Row], targets: list[Target]
 ) -> list[str]:
-    """Compiles the libraries' unit tests while the system tests run, because those mostly wait."""
+    """Compiles the libraries' unit tests with the CPU time that the running tests leave unused."""
     rows = select_rows(all_rows, arguments.mode, arguments.suites)
-    errors: list[str] = []
+    libraries = [target for target in targets if target.is_library]
+    others = [target for target in targets if not target.is_library]
+    programs: list[Program] = []
 
-    def build_jobs(chosen: list[Target], prefix: list[str]) -> list[Job]:
-        tests, mismatches = assign_tests(all_rows, build(chosen, arguments.profile, prefix))
-        errors.extend(mismatches)
+    def jobs_of(built: list[Program]) -> list[Job]:
+        programs.extend(built)
+        tests, _ = assign_tests(all_rows, built)
         jobs = group_into_jobs(select_tests(tests, rows, arguments.only))
         plan.jobs += jobs
         return jobs
 
-    program_jobs = build_jobs([target for target in targets if not target.is_library], [])
-    with in_background(lambda: run_in_order(executor, program_jobs)):
-        library_jobs = build_jobs([target for target in targets if target.is_library], IDLE_PRIORITY)
-    run_in_order(executor, library_jobs)
+    def produce_jobs() -> Iterator[Job]:
+        yield from jobs_of(build(others, arguments.profile, []))
+        for library in build_each(libraries, arguments.profile, IDLE_PRIORITY):
+            yield from jobs_of([library])
+
+    run_as_produced(executor, produce_jobs())
+    # A row can name several programs, so only all of them together show whether its patterns match.
+    _, errors = assign_tests(all_rows, programs)
     return errors if plan.jobs else [*errors, NO_TEST]
 
 

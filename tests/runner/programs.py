@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -63,8 +64,14 @@ def name_in_table(target: dict[str, Any]) -> str:
 
 
 def build(targets: list[Target], profile: str, prefix: list[str]) -> list[Program]:
+    programs = {(program.directory, program.name): program for program in build_each(targets, profile, prefix)}
+    return [programs[target.directory, target.name] for target in targets]
+
+
+def build_each(targets: list[Target], profile: str, prefix: list[str]) -> Iterator[Program]:
+    """Yields each program as soon as it is linked, while cargo builds the others."""
     if not targets:
-        return []
+        return
     # A subset of the workspace would enable other features, and compile a third of the dependencies twice.
     command = ["cargo", "test", "--workspace", "--no-run", f"--profile={profile}"]
     command.append("--message-format=json-render-diagnostics")
@@ -72,15 +79,20 @@ def build(targets: list[Target], profile: str, prefix: list[str]) -> list[Progra
         command.append(f"--exclude={TOOLS_PACKAGE}")
     options = {target.cargo_option for target in targets}
     command += sorted(options | {BUILD_DAEMON})
-    executables: dict[tuple[Path, str], Path] = {}
-    for line in output_of(prefix + command).splitlines():
+    unbuilt = {(target.directory, target.name): target for target in targets}
+    for line in lines_of(prefix + command):
         if not line.startswith("{"):
             continue
         message = json.loads(line)
-        if message.get("executable") and message["profile"]["test"]:
-            directory = Path(message["manifest_path"]).parent
-            executables[directory, name_in_table(message["target"])] = Path(message["executable"])
-    return [load_program(target, executables[target.directory, target.name]) for target in targets]
+        if not message.get("executable") or not message["profile"]["test"]:
+            continue
+        directory = Path(message["manifest_path"]).parent
+        target = unbuilt.pop((directory, name_in_table(message["target"])), None)
+        if target:
+            yield load_program(target, Path(message["executable"]))
+    if unbuilt:
+        names = " ".join(target.name for target in unbuilt.values())
+        raise RunnerError(f"cargo did not build these test programs: {names}")
 
 
 def load_program(target: Target, executable: Path) -> Program:
@@ -95,7 +107,16 @@ def list_tests(executable: Path, *options: str) -> list[str]:
 
 
 def output_of(command: list[str]) -> str:
-    process = subprocess.run(command, stdout=subprocess.PIPE, encoding="utf-8", check=False)
+    return "".join(lines_of(command))
+
+
+def lines_of(command: list[str]) -> Iterator[str]:
+    """Yields the output of a command while it runs."""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, encoding="utf-8") as process:
+        try:
+            yield from process.stdout or ()
+        except BaseException:
+            process.kill()
+            raise
     if process.returncode != 0:
         raise RunnerError(f"failed to run {' '.join(command)}")
-    return process.stdout

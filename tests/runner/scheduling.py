@@ -1,9 +1,10 @@
 """Decides in which order jobs run, and which of them run beside others."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from queue import SimpleQueue
 from threading import Thread
 
 from execution import IS_ROOT, Executor
@@ -27,9 +28,20 @@ def in_background(work: Callable[[], None]) -> Iterator[None]:
     thread.join()
 
 
-def run_in_order(executor: Executor, jobs: list[Job]) -> None:
+def run_in_order(executor: Executor, jobs: Iterable[Job]) -> None:
     for job in jobs:
         executor.run(job)
+
+
+def run_as_produced(executor: Executor, jobs: Iterable[Job]) -> None:
+    """Runs the jobs in order, while `jobs` produces the later ones."""
+    waiting: SimpleQueue[Job | None] = SimpleQueue()
+    with in_background(lambda: run_in_order(executor, iter(waiting.get, None))):
+        try:
+            for job in jobs:
+                waiting.put(job)
+        finally:
+            waiting.put(None)
 
 
 def run_overlapping(executor: Executor, jobs: list[Job]) -> None:

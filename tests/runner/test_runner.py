@@ -6,17 +6,20 @@ import select
 import subprocess
 import sys
 import tempfile
+import time
 import unittest
+from collections.abc import Iterator
 from contextlib import redirect_stdout
 from pathlib import Path
 
 from budgets import CI_SYSTEM_TEST_SECONDS, check_ci_budget, time_limit_seconds
 from execution import Executor
-from jobs import failed_tests, group_into_jobs, passed_tests
+from jobs import Job, failed_tests, group_into_jobs, passed_tests
 from matching import Test, assign_tests, check_programs
 from modules import check_modules
 from programs import Program, Target
 from report import format_coverage
+from scheduling import run_as_produced
 from table import RunnerError, parse_table
 
 RUN_ONE_ROW: str = """
@@ -110,6 +113,23 @@ class RunnerTests(unittest.TestCase):
                 self.assertTrue(closed, "a child of the job is still running")
             self.assertEqual(job.result, "FAILED")
             self.assertIn("time limit", job.obstacle)
+
+    def test_jobs_run_during_a_build_that_fails_later(self) -> None:
+        first, second = group_into_jobs(assign("ci s - - $ true\nci s - - $ sleep 0.3")[0])
+
+        def produce() -> Iterator[Job]:
+            yield first
+            deadline = time.monotonic() + 20
+            while first.remaining and time.monotonic() < deadline:
+                time.sleep(0.05)
+            self.assertFalse(first.remaining, "the first job waits for the end of the build")
+            yield second
+            raise RunnerError("the build failed")
+
+        with tempfile.TemporaryDirectory() as directory, redirect_stdout(io.StringIO()):
+            executor = Executor(0, Path(directory), False, False)
+            self.assertRaises(RunnerError, run_as_produced, executor, produce())
+        self.assertEqual(second.result, "passed")
 
     def test_only_reported_tests_pass(self) -> None:
         self.assertEqual(passed_tests(["a", "b"], "test result: ok. 2 passed;", 0), {"a", "b"})
