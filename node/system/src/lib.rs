@@ -1,6 +1,7 @@
 //! Access to the local machine: addresses, load, disks, logging, trusted CAs and external programs.
 
 pub mod accept;
+pub mod child;
 pub mod data_path_state;
 pub mod disk;
 pub mod distribution;

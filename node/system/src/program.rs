@@ -119,12 +119,20 @@ pub async fn run_and_read_stdout(
     user: Option<(u32, u32)>,
     limit: Duration,
 ) -> Result<String, String> {
-    let mut command = Command::new(program);
+    let mut command = match user {
+        Some((user, group)) => command_of_user(program, user, group),
+        None => Command::new(program),
+    };
     command.args(args).stdin(Stdio::null());
-    if let Some((user, group)) = user {
-        command.uid(user).gid(group);
-    }
     read_stdout(program, command, limit).await
+}
+
+/// Lets `setpriv` change the user, because `Command::uid` would [fork the daemon](crate::child).
+fn command_of_user(program: &Path, user: u32, group: u32) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args([format!("--reuid={user}"), format!("--regid={group}")]);
+    command.args(["--clear-groups", "--"]).arg(program);
+    command
 }
 
 /// Runs `program` like [`run_and_read_stdout`], with `input` on its standard input and only the
@@ -266,6 +274,7 @@ fn last_line(output: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::fs;
     use std::time::Instant;
 
@@ -307,6 +316,21 @@ mod tests {
         assert!(script_output("yes | head -c 300000").await.unwrap_err().contains("more than"));
         assert!(script_output("yes | head -c 3000000").await.unwrap_err().contains("more than"));
         assert!(script_output("echo a; exit 1").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn program_of_another_user_starts_without_a_fork() {
+        thread_local!(static FORKS: Cell<u32> = const { Cell::new(0) });
+        extern "C" fn count_fork() {
+            FORKS.set(FORKS.get() + 1);
+        }
+        // SAFETY: the handler only changes a thread-local number.
+        assert_eq!(unsafe { libc::pthread_atfork(Some(count_fork), None, None) }, 0);
+        let args = ["-c", "id -u; id -G; grep CapPrm /proc/self/status"];
+        let output =
+            run_and_read_stdout(Path::new("sh"), &args, Some((65534, 65533)), Duration::from_secs(20));
+        assert_eq!(output.await.unwrap(), "65534\n65533\nCapPrm:\t0000000000000000\n");
+        assert_eq!(FORKS.get(), 0);
     }
 
     #[tokio::test]

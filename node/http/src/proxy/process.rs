@@ -1,17 +1,17 @@
 //! Runs HAProxy as an unprivileged, confined child process, and reads its log.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use komainu_proto::keys::FieldPath;
 use komainu_state::ConfigProblem;
+use komainu_system::child::{Child, switch_user};
 use komainu_system::{lock, logging};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -147,7 +147,7 @@ pub struct HaproxyProcess {
     /// The child process.
     pub child: Child,
     alerts: Arc<Mutex<Vec<HaproxyAlert>>>,
-    log_reader: Option<JoinHandle<()>>,
+    log_reader: JoinHandle<()>,
 }
 
 impl HaproxyProcess {
@@ -163,10 +163,10 @@ impl HaproxyProcess {
         failures: Option<Arc<FailureLog>>,
     ) -> io::Result<HaproxyProcess> {
         let only_check = failures.is_none();
-        let mut child =
+        let (mut child, stderr) =
             spawn(&find_haproxy_binary().ok_or(io::ErrorKind::NotFound)?, config, inherited, only_check)?;
         let alerts = Arc::new(Mutex::new(Vec::new()));
-        let log_reader = child.stderr.take().map(|stderr| {
+        let log_reader = {
             let alerts = alerts.clone();
             let thread = std::thread::Builder::new().name("komainu-proxy-log".to_owned());
             // HAProxy drops lines while the pipe is full. The default size is enough for most purposes.
@@ -174,8 +174,8 @@ impl HaproxyProcess {
             thread.spawn(move || {
                 read_log(BufReader::with_capacity(LOG_PIPE_BYTES / 16, stderr), &alerts, failures.as_deref())
             })
-        });
-        match log_reader.transpose() {
+        };
+        match log_reader {
             Ok(log_reader) => Ok(HaproxyProcess { child, alerts, log_reader }),
             Err(error) => {
                 // Kill HAProxy, because it would otherwise keep accepting connections without a
@@ -209,7 +209,7 @@ impl HaproxyProcess {
 
     fn messages_after_exit(&self) -> Vec<HaproxyAlert> {
         let until = Instant::now() + LOG_DRAIN_TIMEOUT;
-        while self.log_reader.as_ref().is_some_and(|reader| !reader.is_finished()) && Instant::now() < until {
+        while !self.log_reader.is_finished() && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(2));
         }
         lock(&self.alerts).clone()
@@ -288,23 +288,23 @@ pub fn find_haproxy_binary() -> Option<PathBuf> {
     locations.find(|program| program.is_absolute() && program.is_file())
 }
 
-fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: bool) -> io::Result<Child> {
+fn spawn(
+    program: &Path,
+    config: &OwnedFd,
+    inherited: &[&OwnedFd],
+    only_check: bool,
+) -> io::Result<(Child, PipeReader)> {
     let user = if nix::unistd::geteuid().is_root() { haproxy_uid_and_gid()? } else { None };
     let fds: Vec<RawFd> = inherited.iter().chain([&config]).map(|fd| fd.as_raw_fd()).collect();
     let ruleset = Ruleset::new(program)?;
-    let mut command = Command::new(program);
-    // Clear the environment, because the daemon's variables may hold credentials for hooks.
-    command.env_clear();
-    command.env("MALLOC_TRIM_THRESHOLD_", KEPT_FREE_HEAP_BYTES.to_string());
-    command.env("GLIBC_TUNABLES", format!("glibc.malloc.tcache_count={CACHED_OBJECTS_PER_SIZE}"));
-    command.args([if only_check { "-c" } else { "-db" }, "-f", &fd_path(config)]);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    // HAProxy changes back to its initial directory while it reads the configuration, and its user
-    // may lack access to the daemon's directory.
-    command.current_dir("/");
+    // HAProxy gets none of the daemon's variables, which may hold credentials for hooks.
+    let environment: [&str; 2] = [
+        &format!("MALLOC_TRIM_THRESHOLD_={KEPT_FREE_HEAP_BYTES}"),
+        &format!("GLIBC_TUNABLES=glibc.malloc.tcache_count={CACHED_OBJECTS_PER_SIZE}"),
+    ];
+    let arguments: [&str; 3] = [if only_check { "-c" } else { "-db" }, "-f", &fd_path(config)];
     let prepare = move || {
-        // SAFETY: the block makes only async-signal-safe system calls, as signal-safety(7) requires
-        // between fork and exec. Their arguments are numbers and constant strings.
+        // SAFETY: the block makes only system calls, whose arguments are numbers and constant strings.
         unsafe {
             // The proxy must not inherit the daemon's protection from the OOM killer.
             let score = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
@@ -312,12 +312,8 @@ fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: b
                 libc::write(score, c"0".as_ptr().cast(), 1);
                 libc::close(score);
             }
-            if let Some((uid, gid)) = user
-                && (libc::setgroups(0, std::ptr::null()) != 0
-                    || libc::setgid(gid) != 0
-                    || libc::setuid(uid) != 0)
-            {
-                return Err(io::Error::last_os_error());
+            if let Some((uid, gid)) = user {
+                switch_user(uid, gid)?;
             }
             // A daemon that is not root holds ambient capabilities, which exec would preserve.
             libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
@@ -335,9 +331,8 @@ fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: b
         }
         ruleset.as_ref().map_or(Ok(()), Ruleset::enforce)
     };
-    // SAFETY: the closure allocates nothing and takes no lock.
-    unsafe { command.pre_exec(prepare) };
-    command.spawn()
+    // SAFETY: the closure makes only system calls.
+    unsafe { Child::start(program, &arguments, &environment, prepare) }
 }
 
 /// Returns the user and group ID that HAProxy runs with if the daemon is root.
@@ -354,4 +349,24 @@ pub fn haproxy_uid_and_gid() -> io::Result<Option<(libc::uid_t, libc::gid_t)>> {
         io::ErrorKind::PermissionDenied,
         "neither the user haproxy nor the user nobody exists",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn haproxy_starts_without_a_fork() {
+        thread_local!(static FORKS: Cell<u32> = const { Cell::new(0) });
+        extern "C" fn count_fork() {
+            FORKS.set(FORKS.get() + 1);
+        }
+        // SAFETY: the handler only changes a thread-local number.
+        assert_eq!(unsafe { libc::pthread_atfork(Some(count_fork), None, None) }, 0);
+        let alerts = check_config("no-such-section\n", &[]).unwrap();
+        assert_eq!(alerts[0].config_line_number, Some(1));
+        assert_eq!(FORKS.get(), 0);
+    }
 }

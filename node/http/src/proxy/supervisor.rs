@@ -763,7 +763,7 @@ fn restart_warning(crashes: &[(Instant, String)], now: Instant) -> Option<Warnin
 
 /// Returns the exit status of a process that is just dying. Its sockets close a moment before the
 /// status is available.
-fn wait_briefly_for_exit(child: &mut std::process::Child) -> Option<std::process::ExitStatus> {
+fn wait_briefly_for_exit(child: &mut komainu_system::child::Child) -> Option<std::process::ExitStatus> {
     const POLL_INTERVAL: Duration = Duration::from_millis(5);
     const MAX_POLLS: u32 = 50;
     (0..MAX_POLLS).find_map(|_| {
