@@ -144,8 +144,6 @@ TXT
         ;;
         browser) cat <<'TXT'
 chromium|chromium|runs the browser tests
-node|nodejs|runs the browser test scripts
-npm|npm|installs the browser automation library
 TXT
         ;;
         http) cat <<'TXT'
@@ -181,7 +179,6 @@ TXT
         ;;
         login) cat <<'TXT'
 unshare|util-linux|runs the servers in their own namespaces
-npm|npm|installs oidc-provider and the driver for the browser
 chromium|chromium|the browser
 glewlwyd|glewlwyd|an OpenID provider
 slapd|slapd|an LDAP server
@@ -316,6 +313,13 @@ for group in $want; do
     case "$group" in
         root)
             [ "$(id -u)" = 0 ] || there sudo || lacks "network namespaces require root, and sudo is not installed: run this as root"
+            ;;
+        browser | login)
+            # Debian's own Node.js is older.
+            node=$(cat .node-version)
+            version=$(node --version 2>/dev/null) || version=v0
+            { there npm && [ "$(newest "${version#v}" "$node")" = "${version#v}" ]; } ||
+                lacks "the browser tests need Node.js $node or later with npm: install it from https://nodejs.org"
             ;;
         arm64)
             target=aarch64-unknown-linux-gnu

@@ -48,7 +48,7 @@ case $need in
         ;;
     login)
         deploy/setup.sh login
-        install_browser_driver login oidc-provider@8
+        install_browser_driver login oidc-provider@9
         "${build[@]}"
         ;;
     clients)

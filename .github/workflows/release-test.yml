@@ -32,6 +32,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: .node-version
       - name: Resume an earlier attempt of this run
         uses: actions/cache/restore@v4
         with:

@@ -35,6 +35,11 @@ class Program:
     tests: tuple[str, ...]
     ignored: frozenset[str]
 
+    @property
+    def daemon(self) -> Path:
+        """The `komainu` of the same build. A test program is in PROFILE/build/PACKAGE/HASH/out."""
+        return self.executable.parents[4] / "komainu"
+
 
 def find_targets() -> list[Target]:
     """Returns every library, every test program, and the binaries that have tests."""

@@ -28,7 +28,7 @@ def result_file(job: Job, seed: int, daemon: str | None) -> Path:
         inputs.append(source_hash())
     if job.program:
         inputs.append(file_hash(job.program.executable))
-        inputs.append(file_hash(job.program.executable.parent.with_name("komainu")))
+        inputs.append(file_hash(job.program.daemon))
         inputs.append(source_hash("tests", "deploy", ":!*.rs", *UNRELATED))
     else:
         # A command builds its own programs, so their sources stand in for them.

@@ -206,7 +206,7 @@ impl ClusterKey {
         let mut nonce = [0; NONCE_LEN];
         fill_random(&mut nonce)?;
         let sealed = (self.keyring.load().current().cipher())
-            .encrypt(XNonce::from_slice(&nonce), Payload { msg: plain, aad: &stored_secret_aad(what) })
+            .encrypt(&XNonce::from(nonce), Payload { msg: plain, aad: &stored_secret_aad(what) })
             .expect(
                 "encrypting a stored secret cannot fail, because it is far below the cipher's limit of \
                  256 GiB",
@@ -217,8 +217,8 @@ impl ClusterKey {
     /// Decrypts the output of [`ClusterKey::encrypt_stored_secret`]. Returns `None` if the label
     /// differs, or if this node has never had the secret.
     pub fn decrypt_stored_secret(&self, what: &str, sealed: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
-        let (aad, nonce) = (stored_secret_aad(what), XNonce::from_slice(nonce));
+        let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
+        let (aad, nonce) = (stored_secret_aad(what), &XNonce::from(*nonce));
         self.keyring
             .load()
             .all_secrets()
@@ -228,9 +228,9 @@ impl ClusterKey {
     /// Like [`ClusterKey::decrypt_stored_secret`], for data that comes from a client. A retired secret may have
     /// leaked, so only the current one counts.
     pub fn decrypt_with_current_secret(&self, what: &str, sealed: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
+        let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let payload = Payload { msg: body, aad: &stored_secret_aad(what) };
-        self.keyring.load().current().cipher().decrypt(XNonce::from_slice(nonce), payload).ok()
+        self.keyring.load().current().cipher().decrypt(&XNonce::from(*nonce), payload).ok()
     }
 }
 
@@ -444,7 +444,8 @@ fn open(secret: &Secret, kind: MessageKind, context: &[u8], sealed: &[u8]) -> Op
 
 /// Returns the session and the counter of a header, with its hash mixed into the session.
 fn nonce_of(header: &[u8]) -> XNonce {
-    let mut nonce = *XNonce::from_slice(&header[2..HEADER_LEN]);
+    let mut nonce = XNonce::default();
+    nonce.copy_from_slice(&header[2..HEADER_LEN]);
     nonce.iter_mut().zip(&header[HEADER_LEN..]).for_each(|(byte, hash)| *byte ^= hash);
     nonce
 }

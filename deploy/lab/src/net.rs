@@ -15,7 +15,7 @@ use netlink_packet_route::tc::{
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
-use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth, NeighbourMessageBuilder, RouteMessageBuilder};
 use tokio_stream::StreamExt;
 
 use crate::error::{LabError, Result};
@@ -53,7 +53,7 @@ where
 impl Netlink {
     /// Returns the interface index of a link.
     pub async fn interface_index(&self, name: &str) -> Result<u32> {
-        let mut stream = pin!(self.handle.link().get().match_name(name).execute());
+        let mut stream = pin!(self.handle.link().dump().match_name(name).execute());
         match stream.next().await {
             Some(Ok(message)) => Ok(message.header.index),
             Some(Err(e)) => Err(LabError::from_netlink(format!("look up link {name}"))(e)),
@@ -76,7 +76,7 @@ impl Netlink {
     pub async fn remove_link(&self, index: u32) -> Result<()> {
         self.handle
             .link()
-            .del(index)
+            .del_ifindex(index)
             .execute()
             .await
             .map_err(LabError::from_netlink("remove a link".to_owned()))
@@ -98,7 +98,7 @@ impl Netlink {
         let link = self.handle.link();
         let mut cable = LinkVeth::new(port, &peer);
         if let Some(index) = index {
-            cable = cable.index(index);
+            cable = cable.ifindex(index);
         }
         link.add(cable.build()).execute().await.map_err(LabError::from_netlink(doing.clone()))?;
         let near = self.interface_index(port).await?;
@@ -108,8 +108,8 @@ impl Netlink {
             let link = self.handle.link();
             async move { link.change(message).execute().await.map_err(LabError::from_netlink(doing)) }
         };
-        step(LinkUnspec::new_with_index(near).controller(bridge).up().build()).await?;
-        step(LinkUnspec::new_with_index(far).name(end).setns_by_fd(to.as_fd().as_raw_fd()).build()).await
+        step(LinkUnspec::new_with_ifindex(near).controller(bridge).up().build()).await?;
+        step(LinkUnspec::new_with_ifindex(far).name(end).setns_by_fd(to.as_fd().as_raw_fd()).build()).await
     }
 
     /// Creates a veth pair directly between two namespaces. `ends` gives the name and namespace of
@@ -122,7 +122,7 @@ impl Netlink {
         link.add(pair).execute().await.map_err(LabError::from_netlink(doing()))?;
         for (own, (end, to)) in names.iter().zip(ends) {
             let index = self.interface_index(own).await?;
-            let moved = LinkUnspec::new_with_index(index).name(end).setns_by_fd(to.as_fd().as_raw_fd());
+            let moved = LinkUnspec::new_with_ifindex(index).name(end).setns_by_fd(to.as_fd().as_raw_fd());
             self.change_link(&doing(), moved.build()).await?;
         }
         Ok(())
@@ -130,7 +130,7 @@ impl Netlink {
 
     /// Sets the MAC address and the MTU of a link. The link must be down.
     pub async fn configure_link(&self, index: u32, mac: [u8; 6], mtu: Option<u32>) -> Result<()> {
-        let mut message = LinkUnspec::new_with_index(index).address(mac.to_vec());
+        let mut message = LinkUnspec::new_with_ifindex(index).address(mac.to_vec());
         if let Some(mtu) = mtu {
             message = message.mtu(mtu);
         }
@@ -138,11 +138,11 @@ impl Netlink {
     }
 
     pub async fn set_mtu(&self, index: u32, mtu: u32) -> Result<()> {
-        self.change_link("set an MTU", LinkUnspec::new_with_index(index).mtu(mtu).build()).await
+        self.change_link("set an MTU", LinkUnspec::new_with_ifindex(index).mtu(mtu).build()).await
     }
 
     pub async fn set_link_up(&self, index: u32, up: bool) -> Result<()> {
-        let message = LinkUnspec::new_with_index(index);
+        let message = LinkUnspec::new_with_ifindex(index);
         let message = if up { message.up() } else { message.down() };
         self.change_link("set a link up or down", message.build()).await
     }
@@ -154,20 +154,19 @@ impl Netlink {
     /// Adds an address. IPv6 duplicate address detection is skipped, so the address is usable
     /// immediately.
     pub async fn add_address(&self, index: u32, address: IpAddr, prefix: u8) -> Result<()> {
-        let mut request = self.handle.address().add(index, address, prefix);
+        let mut request = self.handle.address().add_ip(index, address, prefix);
         if address.is_ipv6() {
             let message = request.message_mut();
-            message.header.flags |= AddressHeaderFlags::Nodad;
-            message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+            message.header.flags |= AddressHeaderFlags::NoDad;
+            message.attributes.push(AddressAttribute::Flags(AddressFlags::NoDad));
         }
         request.execute().await.map_err(LabError::from_netlink(format!("add address {address}/{prefix}")))
     }
 
     pub async fn remove_address(&self, index: u32, address: IpAddr, prefix: u8) -> Result<()> {
-        let message = self.handle.address().add(index, address, prefix).message_mut().clone();
         self.handle
             .address()
-            .del(message)
+            .del_ip(index, address, prefix)
             .execute()
             .await
             .map_err(LabError::from_netlink(format!("remove address {address}/{prefix}")))
@@ -194,12 +193,11 @@ impl Netlink {
 
     /// Adds a permanent neighbour entry, which the kernel never revalidates or changes.
     pub async fn set_neighbour(&self, index: u32, address: IpAddr, mac: [u8; 6]) -> Result<()> {
+        let entry = NeighbourMessageBuilder::new().ifindex(index).destination(address);
+        let entry = entry.link_layer_address(&mac).state(NeighbourState::Permanent);
         self.handle
-            .neighbours()
-            .add(index, address)
-            .link_layer_address(&mac)
-            .state(NeighbourState::Permanent)
-            .replace()
+            .neighbour()
+            .replace(entry.build())
             .execute()
             .await
             .map_err(LabError::from_netlink(format!("set neighbour {address}")))
@@ -210,23 +208,18 @@ impl Netlink {
     pub async fn set_egress_filter(&mut self, index: u32, program: Option<OwnedFd>) -> Result<()> {
         let mut qdisc = TcMessage::with_index(index as i32);
         qdisc.header.parent = TcHandle::CLSACT;
-        qdisc.header.handle = TcHandle { major: 0xffff, minor: 0 };
+        qdisc.header.handle = TcHandle::new(0xffff, 0);
         qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
         // Deleting the qdisc also deletes its filters. The error for a missing qdisc is harmless.
         let _ = self
-            .send_request(
-                RouteNetlinkMessage::DelQueueDiscipline(qdisc.clone()),
-                0,
-                "remove the clsact qdisc",
-            )
+            .send_request(RouteNetlinkMessage::DelQdisc(qdisc.clone()), 0, "remove the clsact qdisc")
             .await;
         let Some(program) = program else { return Ok(()) };
 
         let create = NLM_F_CREATE | NLM_F_EXCL;
-        self.send_request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), create, "add the clsact qdisc")
-            .await?;
+        self.send_request(RouteNetlinkMessage::NewQdisc(qdisc), create, "add the clsact qdisc").await?;
         let mut filter = TcMessage::with_index(index as i32);
-        filter.header.parent = TcHandle { major: 0xffff, minor: TcHandle::MIN_EGRESS };
+        filter.header.parent = TcHandle::new(0xffff, TcHandle::MIN_EGRESS);
         // Priority 1, protocol ETH_P_ALL in network byte order.
         filter.header.info = (1 << 16) | u32::from((libc::ETH_P_ALL as u16).to_be());
         filter.attributes = vec![
@@ -237,7 +230,7 @@ impl Netlink {
                 TcOption::Bpf(TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)),
             ]),
         ];
-        self.send_request(RouteNetlinkMessage::NewTrafficFilter(filter), create, "add a tc filter").await
+        self.send_request(RouteNetlinkMessage::NewFilter(filter), create, "add a tc filter").await
     }
 
     async fn send_request(&mut self, message: RouteNetlinkMessage, flags: u16, doing: &str) -> Result<()> {
@@ -248,8 +241,9 @@ impl Netlink {
             .request(request)
             .map_err(|e| LabError::Netlink { doing: doing.to_owned(), source: e })?;
         while let Some(answer) = answers.next().await {
+            let answer = answer.map_err(LabError::from_netlink(doing))?;
             if let NetlinkPayload::Error(e) = answer.payload
-                && e.code.is_some()
+                && !e.is_ack()
             {
                 return Err(LabError::from_netlink(doing)(rtnetlink::Error::NetlinkError(e)));
             }

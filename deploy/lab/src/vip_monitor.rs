@@ -468,7 +468,7 @@ fn neighbour_solicitation(mac: [u8; 6], own: Ipv6Addr, vip: Ipv6Addr) -> Vec<u8>
     pseudo.extend_from_slice(&(icmp.len() as u32).to_be_bytes());
     pseudo.extend_from_slice(&[0, 0, 0, 58]);
     pseudo.extend_from_slice(&icmp);
-    let mut sum: u32 = pseudo.chunks_exact(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
+    let mut sum: u32 = pseudo.as_chunks().0.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }

@@ -100,14 +100,14 @@ fn load(cert_file: &Path, key_file: &Path) -> Result<Arc<CertifiedKey>, String> 
         .map_err(|error| unusable(cert_file, &error))?;
     let key = PrivateKeyDer::from_pem_slice(pem(key_file, files::PRIVATE_KEY_LABEL)?.as_bytes())
         .map_err(|error| unusable(key_file, &error))?;
-    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()).map(Arc::new).map_err(|error| {
+    CertifiedKey::from_der(chain, key, &komainu_system::tls::crypto_provider()).map(Arc::new).map_err(|error| {
         format!("console: failed to load cert_file and key_file: {error}; check that the key matches the certificate")
     })
 }
 
 /// Returns the TLS settings of a listener that presents the certificate which `certificates` selects.
 pub(super) fn tls_acceptor(certificates: Arc<dyn ResolvesServerCert>) -> TlsAcceptor {
-    let mut tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut tls = ServerConfig::builder_with_provider(Arc::new(komainu_system::tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default protocol versions")
         .with_no_client_auth()

@@ -204,13 +204,11 @@ pub fn has_undecoded_bytes(text: &str) -> bool {
 /// Decodes UTF-8, or UTF-16 with a byte order mark. Other encodings differ only outside ASCII, and
 /// [`has_undecoded_bytes`] finds those places.
 fn decode(bytes: &[u8]) -> String {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
+    // An editor may have appended a single byte, such as a line feed.
+    let whole_units = |bytes: &[u8]| -> usize { bytes.len() / 2 * 2 };
     match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le_lossy(&rest[..whole_units(rest)]),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be_lossy(&rest[..whole_units(rest)]),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
     }
 }

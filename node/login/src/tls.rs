@@ -32,7 +32,7 @@ pub(crate) fn check_ca(ca: &str) -> Result<(), String> {
 
 /// Returns a configuration that trusts the certificates in `ca`, or the system's if it is empty.
 pub(crate) fn client_config(ca: &str) -> Result<ClientConfig, String> {
-    let provider = Arc::new(crypto::ring::default_provider());
+    let provider = Arc::new(komainu_system::tls::crypto_provider());
     let algorithms = provider.signature_verification_algorithms;
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -89,7 +89,7 @@ pub fn run_until_stop_signal(config: NodeConfig) -> Result<ExitCode, FatalDaemon
     raise_open_file_limit();
     // Select one crypto provider for all users of rustls. An error only means that a provider is
     // already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = komainu_system::tls::crypto_provider().install_default();
     let workers = std::thread::available_parallelism().map_or(2, usize::from).clamp(2, MAX_TOKIO_WORKERS);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)

@@ -52,7 +52,7 @@ impl HttpClient {
         if let (0, 1..) = store.add_parsable_certificates(roots) {
             return Err("none of the given CA certificates is usable".to_owned());
         }
-        let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let tls = ClientConfig::builder_with_provider(Arc::new(crate::tls::crypto_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(store)

@@ -17,6 +17,7 @@ pub mod priority;
 pub mod program;
 pub mod tcp_sockets;
 pub mod ticks;
+pub mod tls;
 pub mod trust_store;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

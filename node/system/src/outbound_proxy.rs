@@ -71,7 +71,7 @@ pub(crate) async fn open_tunnel(
 }
 
 fn build_matcher(proxy: &OutboundProxy) -> Matcher {
-    Matcher::builder().all(proxy.url.clone()).no(exceptions(proxy)).build()
+    Matcher::builder().all(proxy.url.clone()).no(exceptions(proxy)).build_lossy()
 }
 
 fn exceptions(proxy: &OutboundProxy) -> String {

@@ -25,7 +25,7 @@ fn params_for(name: &str) -> CertificateParams {
 /// Starts a server that only completes TLS handshakes, and returns its URL.
 fn start_tls_server(chain: &[&rcgen::Certificate], key: &KeyPair) -> String {
     let config =
-        rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        rustls::ServerConfig::builder_with_provider(Arc::new(komainu_system::tls::crypto_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth();

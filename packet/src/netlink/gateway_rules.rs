@@ -114,7 +114,7 @@ fn rule_message(vip: IpAddr, table: u32) -> RuleMessage {
     rule.attributes.extend([
         RuleAttribute::Source(vip),
         // A standby may route the owner's packets from this VIP, and the rule must not match those.
-        RuleAttribute::Iifname("lo".to_owned()),
+        RuleAttribute::IifName("lo".to_owned()),
         RuleAttribute::Priority(RULE_PRIORITY),
         RuleAttribute::Table(table),
         RuleAttribute::Protocol(RouteProtocol::Other(KOMAINU_ROUTE_PROTOCOL)),
@@ -126,7 +126,7 @@ fn rule_message(vip: IpAddr, table: u32) -> RuleMessage {
 fn route_messages(gateway: &VipGateway, table: u32) -> [RouteMessage; 2] {
     let mut default = route_message(Prefix::new(gateway.address, 0), table);
     // The host may have no address of its own in the gateway's subnet.
-    (default.header.flags, default.header.scope) = (RouteFlags::Onlink, RouteScope::Universe);
+    (default.header.flags, default.header.scope) = (RouteFlags::OnLink, RouteScope::Universe);
     default.attributes.push(RouteAttribute::Gateway(RouteAddress::from(gateway.address)));
     [route_message(gateway.subnet.prefix, table), default].map(|mut route| {
         route.attributes.push(RouteAttribute::Oif(gateway.subnet.ifindex));

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
 use netlink_packet_route::link::{
-    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, LinkAttribute, LinkMessage,
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConfRequest, LinkAttribute, LinkMessage,
 };
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -33,7 +33,7 @@ const FWMARK_ROUTE_TABLE: u32 = 10_799;
 const FWMARK_RULE_PRIORITY: u32 = 107;
 /// The `rp_filter` value for loose mode, which accepts a return route through any interface (RFC
 /// 3704 §2.4).
-const RP_FILTER_LOOSE: i32 = 2;
+const RP_FILTER_LOOSE: u32 = 2;
 
 /// The TUN device's address. It is reachable only from this host and is never selected as a source
 /// address.
@@ -75,8 +75,11 @@ impl HostRoutes {
     /// # Errors
     /// Returns the first setting that the kernel rejects. The other settings are still applied.
     pub fn prepare_device(&mut self) -> io::Result<()> {
-        let mut conf = InetDevConf::default();
-        (conf.rp_filter, conf.accept_local, conf.route_localnet) = (RP_FILTER_LOOSE, 1, 1);
+        let conf: Vec<InetDevConfRequest> = vec![
+            InetDevConfRequest::RpFilter(RP_FILTER_LOOSE),
+            InetDevConfRequest::AcceptLocal(1),
+            InetDevConfRequest::RouteLocalnet(1),
+        ];
         let loose =
             self.set_link_af_spec(self.ifindex, AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(conf)]));
         let silent = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
@@ -90,8 +93,7 @@ impl HostRoutes {
     /// # Errors
     /// The kernel rejects the request.
     pub fn set_loose_rp_filter(&mut self, index: u32) -> io::Result<()> {
-        let mut conf = InetDevConf::default();
-        conf.rp_filter = RP_FILTER_LOOSE;
+        let conf: Vec<InetDevConfRequest> = vec![InetDevConfRequest::RpFilter(RP_FILTER_LOOSE)];
         self.set_link_af_spec(index, AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(conf)]))
     }
 

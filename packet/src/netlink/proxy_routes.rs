@@ -17,7 +17,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -173,12 +173,12 @@ impl ProxyRoutes {
             }
             ProxyReplyRoute::VipOwner(vip) => {
                 // The VIP may be outside the networks of the interface's own addresses.
-                route.header.flags = RouteFlags::Onlink;
+                route.header.flags = RouteFlags::OnLink;
                 route.attributes.push(RouteAttribute::Gateway(RouteAddress::from(vip)));
                 route.attributes.push(RouteAttribute::Oif(self.service_ifindex));
             }
             ProxyReplyRoute::InsideVipOwner(interface, vip) => {
-                route.header.flags = RouteFlags::Onlink;
+                route.header.flags = RouteFlags::OnLink;
                 route.attributes.push(RouteAttribute::Gateway(RouteAddress::from(vip)));
                 route.attributes.push(RouteAttribute::Oif(interface));
             }
@@ -197,7 +197,7 @@ impl ProxyRoutes {
         );
         let mut route = default_route(address, group_route_table(group));
         // In a delete request, the scope `nowhere` is a wildcard that matches a route of any scope.
-        route.header.scope = RouteScope::NoWhere;
+        route.header.scope = RouteScope::Nowhere;
         // The table has a primary route and possibly a fallback route.
         for _ in 0..2 {
             let _ = self.socket.request(RouteNetlinkMessage::DelRoute(route.clone()), REMOVE_FLAGS);
@@ -246,10 +246,10 @@ impl ProxyRoutes {
             (header.index, header.scope) = (LOOPBACK_IFINDEX, AddressScope::Link);
         } else {
             header.index = self.service_ifindex;
-            let mut info = CacheInfo::default();
+            let mut info = AddressCacheInfo::default();
             (info.ifa_preferred, info.ifa_valid) = (0, INFINITE_LIFETIME);
             message.attributes.push(AddressAttribute::CacheInfo(info));
-            let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+            let flags = AddressFlags::NoDad | AddressFlags::NoPrefixRoute;
             message.attributes.push(AddressAttribute::Flags(flags));
         }
         message

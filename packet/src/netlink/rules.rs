@@ -154,14 +154,11 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<Rule> {
             }
             RuleAttribute::FwMark(mark) => rule.needs_mark = mark & mark_mask(message) != 0,
             // The kernel treats the host's own packets as if they had arrived on loopback.
-            RuleAttribute::Iifname(name) => rule.needs_interface |= name != "lo",
-            RuleAttribute::Oifname(_) | RuleAttribute::L3MDev(true) | RuleAttribute::TunId(_) => {
+            RuleAttribute::IifName(name) => rule.needs_interface |= name != "lo",
+            RuleAttribute::OifName(_) | RuleAttribute::L3MDev | RuleAttribute::TunId(_) => {
                 rule.needs_interface = true;
             }
-            RuleAttribute::Protocol(_)
-            | RuleAttribute::Realm(_)
-            | RuleAttribute::FwMask(_)
-            | RuleAttribute::L3MDev(false) => {}
+            RuleAttribute::Protocol(_) | RuleAttribute::Realm(_) | RuleAttribute::FwMask(_) => {}
             other => rule.per_packet_selector = Some(selector_name(other)),
         }
     }
@@ -170,7 +167,7 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<Rule> {
             RuleAction::Lookup { table, suppressed_prefix_len }
         }
         rule::RuleAction::Goto if !header.flags.contains(RuleFlags::Unresolved) => RuleAction::Goto(target?),
-        rule::RuleAction::Blackhole | rule::RuleAction::Unreachable | rule::RuleAction::Prohibit => {
+        rule::RuleAction::BlackHole | rule::RuleAction::Unreachable | rule::RuleAction::Prohibit => {
             RuleAction::Reject
         }
         _ => return None,
@@ -187,8 +184,8 @@ fn mark_mask(message: &RuleMessage) -> u32 {
 fn selector_name(attribute: &RuleAttribute) -> &'static str {
     match attribute {
         RuleAttribute::IpProtocol(_) => "ipproto",
-        RuleAttribute::SourcePortRange(_) => "sport",
-        RuleAttribute::DestinationPortRange(_) => "dport",
+        RuleAttribute::SourcePortRange(_) | RuleAttribute::SourcePortMask(_) => "sport",
+        RuleAttribute::DestinationPortRange(_) | RuleAttribute::DestinationPortMask(_) => "dport",
         RuleAttribute::UidRange(_) => "uidrange",
         RuleAttribute::SuppressIfGroup(_) => "suppress_ifgroup",
         _ => "a selector other than from and to",

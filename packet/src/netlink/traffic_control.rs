@@ -86,19 +86,19 @@ fn attach_with_priority(
     let mut kernel = RequestSocket::new()?;
     let mut qdisc = TcMessage::with_index(ifindex as i32);
     qdisc.header.parent = TcHandle::CLSACT;
-    qdisc.header.handle = TcHandle { major: 0xffff, minor: 0 };
+    qdisc.header.handle = TcHandle::new(0xffff, 0);
     qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
     let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-    match kernel.request(RouteNetlinkMessage::NewQueueDiscipline(qdisc.clone()), create) {
+    match kernel.request(RouteNetlinkMessage::NewQdisc(qdisc.clone()), create) {
         Err(e) if e.raw_os_error() != Some(libc::EEXIST) => return Err(e),
         // A qdisc already exists, so check that it is `clsact`. The older `ingress` qdisc has the
         // same handle and would run an egress filter on received frames. The kernel rejects this
         // request if the existing qdisc is not `clsact`.
-        Err(_) if direction == Direction::Egress => kernel
-            .request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), NLM_F_REQUEST | NLM_F_ACK)
-            .map_err(|_| {
+        Err(_) if direction == Direction::Egress => {
+            kernel.request(RouteNetlinkMessage::NewQdisc(qdisc), NLM_F_REQUEST | NLM_F_ACK).map_err(|_| {
                 io::Error::other("the interface has the qdisc \"ingress\": replace it with \"clsact\"")
-            })?,
+            })?
+        }
         // An existing `clsact` qdisc is reused, whether we or another program created it.
         _ => {}
     }
@@ -125,7 +125,7 @@ fn attach_with_priority(
     let mut filter = filter_message(ifindex, direction, priority);
     filter.attributes = vec![TcAttribute::Kind(TcFilterBpf::KIND.to_owned()), TcAttribute::Options(options)];
     let replace = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-    kernel.request(RouteNetlinkMessage::NewTrafficFilter(filter), replace)
+    kernel.request(RouteNetlinkMessage::NewFilter(filter), replace)
 }
 
 /// Returns the priorities of other programs' filters that run before our filter with `priority`.
@@ -138,8 +138,8 @@ pub fn preceding_filters(ifindex: u32, direction: Direction, priority: u32) -> i
     query.header.parent = filter_message(ifindex, direction, priority).header.parent;
     // The kernel lists the filters in the order in which they run. An entry without a handle only
     // introduces the filters of one priority.
-    let filters = RequestSocket::new()?.dump(RouteNetlinkMessage::GetTrafficFilter(query), |message| {
-        let RouteNetlinkMessage::NewTrafficFilter(filter) = message else { return None };
+    let filters = RequestSocket::new()?.dump(RouteNetlinkMessage::GetFilter(query), |message| {
+        let RouteNetlinkMessage::NewFilter(filter) = message else { return None };
         let is_in_other_chain = filter.attributes.iter().any(|a| matches!(a, TcAttribute::Chain(1..)));
         let handle = u32::from(filter.header.handle);
         (handle != 0 && !is_in_other_chain).then_some((filter.header.info >> 16, handle))
@@ -178,14 +178,14 @@ pub fn detach_proxy_filter(ifindex: u32) -> io::Result<()> {
 }
 
 fn delete_filter(filter: TcMessage) -> io::Result<()> {
-    RequestSocket::new()?.request(RouteNetlinkMessage::DelTrafficFilter(filter), NLM_F_REQUEST | NLM_F_ACK)
+    RequestSocket::new()?.request(RouteNetlinkMessage::DelFilter(filter), NLM_F_REQUEST | NLM_F_ACK)
 }
 
 fn filter_message(ifindex: u32, direction: Direction, priority: u32) -> TcMessage {
     let minor = if direction == Direction::Ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
     let mut filter = TcMessage::with_index(ifindex as i32);
-    filter.header.parent = TcHandle { major: 0xffff, minor };
-    filter.header.handle = TcHandle { major: 0, minor: FILTER_HANDLE };
+    filter.header.parent = TcHandle::new(0xffff, minor);
+    filter.header.handle = TcHandle::new(0, FILTER_HANDLE);
     // Protocol ETH_P_ALL in network byte order.
     filter.header.info = priority << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     filter.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.to_owned()));

@@ -9,7 +9,7 @@ use std::io;
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST};
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo};
+use netlink_packet_route::address::{AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::wire::RequestSocket;
@@ -42,11 +42,11 @@ pub(super) fn vip_address_message(address: IpAddr, place: VipPlace) -> AddressMe
     } else {
         (header.family, header.prefix_len) = (AddressFamily::Inet6, place.prefix_len.unwrap_or(128));
         // A deprecated address is avoided as a source (RFC 6724 §5, rule 3).
-        let mut lifetimes = CacheInfo::default();
+        let mut lifetimes = AddressCacheInfo::default();
         (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
-        let mut flags = AddressFlags::Nodad;
-        flags.set(AddressFlags::Noprefixroute, place.prefix_len.is_none());
+        let mut flags = AddressFlags::NoDad;
+        flags.set(AddressFlags::NoPrefixRoute, place.prefix_len.is_none());
         message.attributes.push(AddressAttribute::Flags(flags));
     }
     message

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload,
+    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkHeader,
+    NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{
@@ -17,12 +17,11 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteNextHop, RouteNextHopFlags, RouteProtocol, RouteType,
-    RouteVia,
+    RouteAddress, RouteAttribute, RouteMessage, RouteNextHop, RouteNextHopAttribute, RouteNextHopFlags,
+    RouteProtocol, RouteType, RouteVia,
 };
 use netlink_packet_route::rule::RuleMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::ReceiveTimeout;
@@ -80,12 +79,12 @@ pub fn open_notification_socket() -> io::Result<Socket> {
         libc::RTNLGRP_IPV4_RULE,
         libc::RTNLGRP_IPV6_RULE,
     ];
-    let mut socket = Socket::new(NETLINK_ROUTE)?;
+    let socket = Socket::new(libc::NETLINK_ROUTE)?;
     socket.bind_auto()?;
     for group in MULTICAST_GROUPS {
         socket.add_membership(group)?;
     }
-    socket.set_non_blocking(true)?;
+    socket.set_nonblocking(true)?;
     Ok(socket)
 }
 
@@ -94,15 +93,14 @@ pub fn open_notification_socket() -> io::Result<Socket> {
 /// # Errors
 /// `ENOBUFS` means that notifications were lost and everything has to be dumped again.
 pub fn read_changes(socket: &Socket, changes: &mut Vec<NetlinkChange>) -> io::Result<bool> {
-    let mut buffer = Vec::with_capacity(RECEIVE_BUFFER_LEN);
-    match socket.recv(&mut buffer, 0) {
+    let mut buffer: Vec<u8> = vec![0; RECEIVE_BUFFER_LEN];
+    let len: usize = match socket.recv(&mut buffer, 0) {
         Ok(0) => return Ok(false),
-        Ok(_) => {}
+        Ok(len) => len,
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(false),
-        Err(e) if e.kind() == io::ErrorKind::Interrupted => return Ok(true),
         Err(e) => return Err(e),
-    }
-    for_each_message(&buffer, |_, payload| {
+    };
+    for_each_message(&buffer[..len], |_, payload| {
         if let NetlinkPayload::InnerMessage(message) = payload
             && let Some(change) = parse_change(&message)
         {
@@ -133,7 +131,7 @@ impl RequestSocket {
     /// # Errors
     /// socket(2) or bind(2) failed.
     pub fn new() -> io::Result<RequestSocket> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        let socket = Socket::new(libc::NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         let timeout = TimeVal::new(RESPONSE_TIMEOUT.as_secs() as i64, 0);
@@ -147,7 +145,7 @@ impl RequestSocket {
     /// # Errors
     /// The kernel is older than Linux 4.20.
     pub fn enable_strict_check(&self) -> io::Result<()> {
-        self.socket.set_netlink_get_strict_chk(true)
+        self.socket.set_netlink_strict_chk(true)
     }
 
     /// Returns all network interfaces.
@@ -314,13 +312,10 @@ impl RequestSocket {
 
     fn send(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<u32> {
         self.sequence = self.sequence.wrapping_add(1);
-        let mut header = NetlinkHeader::default();
-        header.flags = flags;
-        header.sequence_number = self.sequence;
-        let mut message = NetlinkMessage::new(header, NetlinkPayload::from(message));
-        message.finalize();
-        let mut bytes = vec![0; message.buffer_len()];
-        message.serialize(&mut bytes);
+        let header = NetlinkHeader::new(flags, self.sequence, 0);
+        let message = NetlinkMessage::new(header, NetlinkPayload::from(message));
+        let mut bytes: Vec<u8> = Vec::new();
+        message.emit(&mut bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         self.socket.send(&bytes, 0)?;
         Ok(self.sequence)
     }
@@ -329,16 +324,14 @@ impl RequestSocket {
     /// dump, which may make it inconsistent.
     fn receive(&mut self, sequence: u32, mut each: impl FnMut(RouteNetlinkMessage)) -> io::Result<bool> {
         let mut consistent = true;
+        let mut buffer: Vec<u8> = vec![0; RECEIVE_BUFFER_LEN];
         loop {
-            let mut buffer = Vec::with_capacity(RECEIVE_BUFFER_LEN);
-            match self.socket.recv(&mut buffer, 0) {
-                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(_) => {}
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) => return Err(e),
+            let len: usize = self.socket.recv(&mut buffer, 0)?;
+            if len == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let mut end = None;
-            for_each_message(&buffer, |header, payload| {
+            for_each_message(&buffer[..len], |header, payload| {
                 // Skip late responses to an earlier request that timed out.
                 if header.sequence_number != sequence || end.is_some() {
                     return;
@@ -347,7 +340,7 @@ impl RequestSocket {
                 match payload {
                     NetlinkPayload::InnerMessage(message) => each(message),
                     NetlinkPayload::Done(_) => end = Some(Ok(())),
-                    NetlinkPayload::Error(e) if e.code.is_none() => end = Some(Ok(())),
+                    NetlinkPayload::Error(e) if e.is_ack() => end = Some(Ok(())),
                     NetlinkPayload::Error(e) => end = Some(Err(e.to_io())),
                     NetlinkPayload::Overrun(_) => {
                         end = Some(Err(io::Error::from_raw_os_error(libc::ENOBUFS)))
@@ -368,9 +361,8 @@ fn for_each_message(
     mut bytes: &[u8],
     mut each: impl FnMut(&NetlinkHeader, NetlinkPayload<RouteNetlinkMessage>),
 ) {
-    const HEADER_LEN: usize = 16;
     while let Some(len) = bytes.first_chunk::<4>().map(|b| u32::from_ne_bytes(*b) as usize) {
-        if len < HEADER_LEN || len > bytes.len() {
+        if len < NetlinkHeader::LEN || len > bytes.len() {
             return;
         }
         match NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes[..len]) {
@@ -515,12 +507,12 @@ fn parse_route(message: &RouteMessage, prefer: &impl Fn(u32) -> bool) -> Option<
 ///
 /// Only one path is used, because spreading a flow over several gateways would reorder its packets.
 fn select_multipath_next_hop(hops: &[RouteNextHop], prefer: &impl Fn(u32) -> bool) -> Option<RouteTarget> {
-    let dead = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
+    let dead = RouteNextHopFlags::Dead | RouteNextHopFlags::LinkDown;
     let hop = hops
         .iter()
         .filter(|h| !h.flags.intersects(dead))
         .max_by_key(|h| (prefer(h.interface_index), std::cmp::Reverse(h.interface_index)))?;
-    Some(route_target(hop.interface_index, hop.attributes.iter().find_map(parse_gateway)))
+    Some(route_target(hop.interface_index, hop.attributes.iter().find_map(parse_next_hop_gateway)))
 }
 
 fn route_target(index: u32, gateway: Option<IpAddr>) -> RouteTarget {
@@ -533,9 +525,24 @@ fn route_target(index: u32, gateway: Option<IpAddr>) -> RouteTarget {
 fn parse_gateway(attribute: &RouteAttribute) -> Option<IpAddr> {
     match attribute {
         RouteAttribute::Gateway(address) => route_address_to_ip(address),
-        // An IPv4 route through an IPv6 gateway (RFC 5549).
-        RouteAttribute::Via(RouteVia::Inet(a)) => Some((*a).into()),
-        RouteAttribute::Via(RouteVia::Inet6(a)) => Some((*a).into()),
+        RouteAttribute::Via(via) => via_to_ip(via),
+        _ => None,
+    }
+}
+
+fn parse_next_hop_gateway(attribute: &RouteNextHopAttribute) -> Option<IpAddr> {
+    match attribute {
+        RouteNextHopAttribute::Gateway(address) => route_address_to_ip(address),
+        RouteNextHopAttribute::Via(via) => via_to_ip(via),
+        _ => None,
+    }
+}
+
+/// Returns a gateway of another family, as in an IPv4 route through an IPv6 gateway (RFC 5549).
+fn via_to_ip(via: &RouteVia) -> Option<IpAddr> {
+    match via {
+        RouteVia::Inet(a) => Some((*a).into()),
+        RouteVia::Inet6(a) => Some((*a).into()),
         _ => None,
     }
 }
@@ -570,7 +577,7 @@ fn parse_neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Option<Ne
         | NeighbourState::Delay
         | NeighbourState::Probe
         | NeighbourState::Permanent
-        | NeighbourState::Noarp => Some(false),
+        | NeighbourState::NoArp => Some(false),
         _ => None,
     };
     let entry = mac.zip(stale).map(|(mac, stale)| Neighbour { mac, stale });

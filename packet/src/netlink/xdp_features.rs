@@ -3,7 +3,6 @@
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_GENERIC;
 use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::ReceiveTimeout;
@@ -47,7 +46,7 @@ impl XdpFeatures {
 /// # Errors
 /// The kernel is older than Linux 6.3, or the interface does not exist.
 pub fn xdp_features(index: u32) -> io::Result<XdpFeatures> {
-    let mut socket = Socket::new(NETLINK_GENERIC)?;
+    let socket = Socket::new(libc::NETLINK_GENERIC)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     setsockopt(&socket, ReceiveTimeout, &TimeVal::new(RESPONSE_TIMEOUT_SECS, 0))?;
@@ -95,8 +94,9 @@ fn request_attribute(
     request.extend(value);
     request.resize(len, 0);
     socket.send(&request, 0)?;
-    let mut answer = Vec::with_capacity(16 * 1024);
-    socket.recv(&mut answer, 0)?;
+    let mut answer: Vec<u8> = vec![0; 16 * 1024];
+    let answer_len: usize = socket.recv(&mut answer, 0)?;
+    answer.truncate(answer_len);
     let field = |at: usize| answer.get(at..at + 4)?.first_chunk().map(|b| u32::from_ne_bytes(*b));
     let kind = field(4).ok_or(io::ErrorKind::InvalidData)? as u16;
     if i32::from(kind) == libc::NLMSG_ERROR {

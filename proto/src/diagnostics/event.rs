@@ -339,7 +339,7 @@ catalogue! {
 
         /// An earlier release stored an event that this release does not recognise.
         Unclassified "unclassified" Info [] { text: String }
-            => format!("{text}");
+            => text.to_string();
     }
 }
 

@@ -1201,6 +1201,6 @@ catalogue! {
         ///
         /// Read the text of the warning.
         Unclassified "unclassified" Warning [key] { key: String, text: String }
-            => format!("{text}");
+            => text.to_string();
     }
 }

@@ -3,12 +3,18 @@
 use std::sync::Arc;
 
 use rustls::client::WantsClientCert;
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, ConfigBuilder, RootCertStore, ServerConfig};
 
 use crate::pki::IssuedCertificate;
+
+/// Returns the provider that the daemon uses too.
+#[expect(deprecated, reason = "see node/system/src/tls.rs")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// Returns the settings of a client that trusts only the CA certificate `ca_pem`.
 pub fn trusting(ca_pem: &str) -> Arc<ClientConfig> {
@@ -24,7 +30,7 @@ pub fn trusting_and_presenting(ca_pem: &str, own: &IssuedCertificate) -> Arc<Cli
 /// Returns the settings of a server that presents the certificate `own`.
 pub fn server(own: &IssuedCertificate) -> Arc<ServerConfig> {
     let (chain, key) = parse(own);
-    let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = ServerConfig::builder_with_provider(crypto_provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     Arc::new(builder.with_single_cert(chain, key).unwrap())
 }
@@ -37,7 +43,7 @@ pub fn client_connection(config: &Arc<ClientConfig>, name: &str) -> ClientConnec
 fn client_builder(ca_pem: &str) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes()).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = ClientConfig::builder_with_provider(crypto_provider());
     builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots)
 }
 

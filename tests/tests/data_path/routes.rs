@@ -20,7 +20,7 @@ use komainu_tests::data_path;
 use komainu_tests::iproute::{ip_batch, try_ip_batch};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use socket2::{Domain, Socket, Type};
 
 const DEFAULT_SEEDS: u64 = 60;

@@ -143,7 +143,7 @@ struct TestPattern(u64);
 
 impl TestPattern {
     fn fill(&mut self, buffer: &mut [u8]) {
-        for word in buffer.chunks_exact_mut(8) {
+        for word in buffer.as_chunks_mut::<8>().0 {
             self.0 = self.0.wrapping_add(1);
             word.copy_from_slice(&(self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)).to_le_bytes());
         }
@@ -242,8 +242,8 @@ fn tc_program_does_not_copy_gso_packets() {
         server.run_in_namespace(|| {
             // On kernels without tcx links, a filter can be attached only after the `clsact` qdisc
             // has been added.
-            let _ = qdisc_add_clsact("eth0");
-            program.attach("eth0", TcAttachType::Ingress).unwrap();
+            let _ = qdisc_add_clsact(c"eth0");
+            program.attach(c"eth0", TcAttachType::Ingress).unwrap();
         });
         let listener =
             server.run_in_namespace(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode)))).unwrap();

@@ -288,7 +288,7 @@ fn arp_frame(rng: &mut Rng) -> Frame {
         1 => AddressRole::Broadcast,
         _ => random_balancer_address(rng),
     };
-    let sender_ip = Some(ipv4_address(sender)).filter(|_| !rng.one_in_n_chance(10));
+    let sender_ip = (!rng.one_in_n_chance(10)).then_some(ipv4_address(sender));
     let mac = match rng.weighted_index(&[20, 1, 1]) {
         0 => OTHER_MAC,
         1 => own_mac(port),
@@ -328,7 +328,7 @@ fn neighbour_discovery_frame(rng: &mut Rng) -> Frame {
             is_router: rng.one_in_n_chance(2),
             solicited: rng.one_in_n_chance(2),
             override_flag: true,
-            target_mac: Some(mac).filter(|_| !rng.one_in_n_chance(3)),
+            target_mac: (!rng.one_in_n_chance(3)).then_some(mac),
         };
         repr.to_frame(
             rng.choose(&[own_mac(port), [0x33, 0x33, 0, 0, 0, 1]]),
@@ -337,7 +337,7 @@ fn neighbour_discovery_frame(rng: &mut Rng) -> Frame {
             ndp::ALL_NODES_MULTICAST,
         )
     } else {
-        let source_mac = Some(mac).filter(|_| !src.is_unspecified() && !rng.one_in_n_chance(8));
+        let source_mac = (!src.is_unspecified() && !rng.one_in_n_chance(8)).then_some(mac);
         let group = ndp::solicited_node_address(target);
         let (to, dst) =
             if rng.one_in_n_chance(3) { (own_mac(port), target) } else { (ndp::multicast_mac(group), group) };

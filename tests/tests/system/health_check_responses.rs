@@ -239,7 +239,7 @@ impl ResolvesServerCert for FixedCertificateResolver {
 #[test]
 fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
     let bed = TestBed::start_web_cluster(TestCpuDemand::Shared);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = komainu_tests::kit::tls::crypto_provider();
     let key = PrivateKeyDer::from_pem_slice(LEGACY_CERTIFICATE_KEY).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
     let chain = CertificateDer::pem_slice_iter(LEGACY_SHA1_CERTIFICATE).collect::<Result<_, _>>().unwrap();

@@ -24,7 +24,8 @@ const EVENTS_PER_DIGEST: usize = 32;
 pub(super) fn own_digest(replica: &Replica) -> Option<HistoryDigest> {
     let state = &replica.applied_state;
     let term = replica.raft.raft.raft_log.term(state.index).unwrap_or_default();
-    Some(HistoryDigest { term, events: digest_of_events(state, state.index)? }).filter(|_| state.index > 0)
+    let events = digest_of_events(state, state.index)?;
+    (state.index > 0).then_some(HistoryDigest { term, events })
 }
 
 /// Returns a hash of the newest events up to log index `index`, or `None` if they have expired. All

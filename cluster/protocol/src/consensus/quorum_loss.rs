@@ -118,7 +118,7 @@ pub(super) fn wants_to_continue_since(replica: &Replica) -> Option<Instant> {
         && !lease_core.gossip().is_barred_from_voting()
         && lease_core.gossip().winning_node_and_log_history().is_none()
         && lease_core.gossip().rival(replica.now.monotonic).is_none();
-    Some(since).filter(|_| is_free && !has_better_peer && may_continue_alone(replica))
+    (is_free && !has_better_peer && may_continue_alone(replica)).then_some(since)
 }
 
 /// Returns whether the only voter of a larger cluster must not lead, because it reaches neither a

@@ -8,7 +8,7 @@ use komainu_state::encryption::{ENCRYPTION_OVERHEAD, MessageKind, SessionId};
 use komainu_state::time::Instant;
 use proptest::prelude::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::model::SimFlowTable;
 use super::*;

@@ -506,15 +506,15 @@ pub fn find_binary_under_test() -> Result<PathBuf> {
     find_binary_of_this_build()
 }
 
-/// Looks for `komainu` next to the test executable, and then one directory higher.
+/// Looks for `komainu` next to the running executable, and then in the directories above it.
 ///
 /// # Errors
 /// Fails if the binary does not exist.
 pub fn find_binary_of_this_build() -> Result<PathBuf> {
     let own =
         std::env::current_exe().map_err(|e| LabError::from_io_error("find the running executable", e))?;
-    // The running executable is, for example, target/debug/deps/test-… or target/debug/bench.
-    let near = own.ancestors().skip(1).take(2).map(|dir| dir.join("komainu"));
+    // The running executable is, for example, target/debug/bench or target/debug/build/PACKAGE/HASH/out/TEST.
+    let near = own.ancestors().skip(1).take(5).map(|dir| dir.join("komainu"));
     let mut last = own.clone();
     for path in near {
         if path.is_file() {

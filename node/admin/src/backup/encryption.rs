@@ -29,13 +29,14 @@ const ARGON2_LANES: u32 = 4;
 /// # Errors
 /// Fails if the system provides no random numbers or not enough memory.
 pub fn encrypt(plain: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
-    let mut random = [0; SALT_LEN + NONCE_LEN];
-    getrandom::fill(&mut random).map_err(|error| format!("failed to generate random numbers: {error}"))?;
-    let (salt, nonce) = random.split_at(SALT_LEN);
+    let (mut salt, mut nonce) = ([0; SALT_LEN], XNonce::default());
+    for random in [&mut salt[..], &mut nonce[..]] {
+        getrandom::fill(random).map_err(|error| format!("failed to generate random numbers: {error}"))?;
+    }
     let payload = Payload { msg: plain, aad: BACKUP_FILE_MAGIC };
-    let sealed = derive_cipher(passphrase, salt)?.encrypt(XNonce::from_slice(nonce), payload);
+    let sealed = derive_cipher(passphrase, &salt)?.encrypt(&nonce, payload);
     let sealed = sealed.map_err(|_| "the backup is too large to encrypt".to_owned())?;
-    Ok([BACKUP_FILE_MAGIC.as_slice(), &random, &sealed].concat())
+    Ok([BACKUP_FILE_MAGIC.as_slice(), &salt, &nonce, &sealed].concat())
 }
 
 /// Decrypts the output of [`encrypt`].
@@ -53,9 +54,9 @@ pub fn decrypt(file: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
     };
     let cut = || "is truncated; use another copy".to_owned();
     let (salt, rest) = rest.split_at_checked(SALT_LEN).ok_or_else(cut)?;
-    let (nonce, sealed) = rest.split_at_checked(NONCE_LEN).ok_or_else(cut)?;
+    let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(cut)?;
     let payload = Payload { msg: sealed, aad: BACKUP_FILE_MAGIC };
-    let opened = derive_cipher(passphrase, salt)?.decrypt(XNonce::from_slice(nonce), payload);
+    let opened = derive_cipher(passphrase, salt)?.decrypt(&XNonce::from(*nonce), payload);
     opened.map_err(|_| "failed to decrypt: the passphrase is wrong, or the file is damaged".to_owned())
 }
 

@@ -150,7 +150,7 @@ fn is_valid_for(certificate: &CertifiedKey, name: &ServerName<'_>) -> bool {
 fn parse_pem(pem: &str) -> Option<Arc<CertifiedKey>> {
     let chain = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().ok()?;
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?;
-    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()).ok().map(Arc::new)
+    CertifiedKey::from_der(chain, key, &komainu_system::tls::crypto_provider()).ok().map(Arc::new)
 }
 
 /// Reads the stored certificate. A damaged file counts as missing, so that it is replaced.

@@ -8,7 +8,7 @@ use komainu_packet_types::{Admission, TRIAL_SHARE_DIVISOR};
 use komainu_proto::domain::BackendId;
 use komainu_proto::failure::FailureReason;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::pool::{Pool, PoolSettings};
 use crate::failure::Failure;

@@ -5,7 +5,7 @@ use komainu_proto::cluster::{
 use komainu_proto::diagnostics::testing::assert_raised_and_cleared;
 use komainu_proto::failure::FailureReason;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::traffic::Traffic;

@@ -435,7 +435,7 @@ async fn tls_server(
     key: &[u8],
     versions: &[&'static rustls::SupportedProtocolVersion],
 ) -> (SocketAddr, tokio::sync::mpsc::Receiver<Option<String>>) {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(komainu_system::tls::crypto_provider());
     let key = provider.key_provider.load_private_key(PrivateKeyDer::from_pem_slice(key).unwrap()).unwrap();
     let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<_, _>>().unwrap();
     let config = rustls::ServerConfig::builder_with_provider(provider)

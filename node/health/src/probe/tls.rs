@@ -53,7 +53,7 @@ pub(super) struct TlsClientConfigs {
 
 impl TlsClientConfigs {
     pub(super) fn new(roots: RootCertificateSource) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(komainu_system::tls::crypto_provider());
         let builder = || {
             ClientConfig::builder_with_provider(provider.clone())
                 .with_safe_default_protocol_versions()

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use komainu_proto::domain::CheckType;
 use komainu_system::lock;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

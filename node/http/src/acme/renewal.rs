@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 
 use instant_acme::{Account, CertificateIdentifier};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 

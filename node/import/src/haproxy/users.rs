@@ -43,7 +43,7 @@ pub fn required_users(
     let mut users = Vec::new();
     for statement in &list.statements {
         let names_after = |words: &[String], keyword: &str| -> Vec<String> {
-            let pairs = words.chunks_exact(2).filter(|pair| pair[0] == keyword);
+            let pairs = words.as_chunks::<2>().0.iter().filter(|pair| pair[0] == keyword);
             pairs.flat_map(|pair| pair[1].split(',')).map(str::to_owned).collect()
         };
         let (user, options) = (statement.word(1), statement.words_from(2));
@@ -52,8 +52,9 @@ pub fn required_users(
             names_after(options, "groups").contains(group)
                 || groups.any(|s| names_after(s.words_from(2), "users").iter().any(|member| member == user))
         };
-        let value_of =
-            |keyword: &str| options.chunks_exact(2).find(|pair| pair[0] == keyword).map(|pair| &pair[1]);
+        let value_of = |keyword: &str| {
+            options.as_chunks::<2>().0.iter().find(|pair| pair[0] == keyword).map(|pair| &pair[1])
+        };
         let hash = match value_of("insecure-password") {
             Some(password) => translator.hash_password(statement.id, password),
             None => value_of("password").cloned(),

@@ -38,7 +38,7 @@ impl Directory {
         let signing_key = rcgen::KeyPair::generate().unwrap();
         let made = rcgen::CertifiedKey { cert: parameters.self_signed(&signing_key).unwrap(), signing_key };
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-        let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let tls = ServerConfig::builder_with_provider(Arc::new(komainu_system::tls::crypto_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

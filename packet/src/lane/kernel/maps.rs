@@ -319,7 +319,7 @@ impl BpfMaps {
         if let Some(word) = self.config.word_at(0, AT) {
             let change = |word: u64| Some(word & !u64::from(mask) | u64::from(flags));
             // The update cannot fail, because the closure always returns `Some`.
-            let _ = word.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
+            let _ = word.try_update(Ordering::SeqCst, Ordering::SeqCst, change);
         }
     }
 

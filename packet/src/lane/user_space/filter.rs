@@ -317,8 +317,8 @@ impl ClassicBpfBuilder {
                 IpAddr::V4(a) => self.ret_if_equal(a.to_bits(), value),
                 IpAddr::V6(a) => {
                     let words = a.octets();
-                    for (i, word) in words.chunks_exact(4).enumerate() {
-                        let word = u32::from_be_bytes([word[0], word[1], word[2], word[3]]);
+                    for (i, word) in words.as_chunks::<4>().0.iter().enumerate() {
+                        let word = u32::from_be_bytes(*word);
                         self.load(LoadWidth::Word, at + 4 * i as u32);
                         // If this word of the address does not match, skip the comparisons of the
                         // remaining words and the return instruction.

@@ -1,6 +1,6 @@
 //! Turns an ordinary request into an unusual one.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

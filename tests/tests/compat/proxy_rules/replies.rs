@@ -1,6 +1,6 @@
 //! Generates the replies of the backends.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

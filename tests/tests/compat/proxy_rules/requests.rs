@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use komainu_lab::topology::addr::service_segment_addresses;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::conversation::{ACME_TOKEN, ConnectionSettings, Conversation, Protocol, Request, TlsSettings};
 use super::sites::{AUTHORIZATION, CLIENT_HOST_NUMBERS, Feature, Listener, MAIN_HOST, OTHER_HOST};

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use komainu_tests::vip;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

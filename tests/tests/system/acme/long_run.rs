@@ -65,7 +65,7 @@ struct Run {
 impl Run {
     fn apply(&mut self) {
         let named = self.sites.iter().enumerate().map(|(number, hosts)| {
-            let constant = Some(&CONSTANT_HOST).filter(|_| number == 0);
+            let constant = (number == 0).then_some(&CONSTANT_HOST);
             (format!("site{number}"), hosts.iter().chain(constant).map(|host| (*host).to_owned()).collect())
         });
         let named: Vec<(String, Vec<String>)> =
@@ -109,7 +109,7 @@ impl Run {
                 Ok(presented) => {
                     self.handshakes += 1;
                     observation.has_had_certificate = true;
-                    constant = constant.or(Some(presented).filter(|_| *host == CONSTANT_HOST));
+                    constant = constant.or((*host == CONSTANT_HOST).then_some(presented));
                 }
                 // Only rustls reports invalid data. Other errors come from the failover.
                 Err(error) if error.kind() != ErrorKind::InvalidData && observation.has_had_certificate => {}

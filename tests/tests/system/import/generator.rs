@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::probe::{LATE_BODY_HEADER, Request};
 

@@ -146,14 +146,14 @@ impl TrafficGenerator {
         let mut histogram: Array<_, u32> = Array::try_from(map)?;
         let counts: Vec<u32> = histogram.iter().collect::<Result<_, _>>()?;
         for step in 0..histogram.len() {
-            histogram.set(step, 0, 0)?;
+            histogram.set(step, &0, 0)?;
         }
         Ok(HandshakeTimes::new(counts))
     }
 
     fn write_order(&mut self, index: u32, value: u32) -> Result<()> {
         let map = self.0.map_mut("order").context("the eBPF object has no map called order")?;
-        Ok(Array::try_from(map)?.set(index, value, 0)?)
+        Ok(Array::try_from(map)?.set(index, &value, 0)?)
     }
 
     /// Returns the value of a counter on each CPU.
@@ -172,7 +172,7 @@ impl TrafficGenerator {
             self.0.program_mut(name).context("the eBPF object has no such program")?.try_into()?;
         program.load().with_context(|| format!("failed to load the eBPF program {name}"))?;
         let index = host.interface_on_segment(NETWORK_SEGMENT_NAME).index;
-        host.run_in_namespace(|| program.attach_to_if_index(index, XdpMode::Driver))
+        host.run_in_namespace(|| program.attach(index, XdpMode::Driver))
             .with_context(|| format!("failed to attach the eBPF program {name} in {}", host.name()))?;
         Ok(())
     }
@@ -184,8 +184,8 @@ impl TrafficGenerator {
         program.load().with_context(|| format!("failed to load the eBPF program {name}"))?;
         host.run_in_namespace(|| {
             // Linux before 6.6 needs a clsact qdisc for this.
-            tc::qdisc_add_clsact("eth0")?;
-            program.attach("eth0", TcAttachType::Ingress)
+            tc::qdisc_add_clsact(c"eth0")?;
+            program.attach(c"eth0", TcAttachType::Ingress)
         })
         .with_context(|| format!("failed to attach the eBPF program {name} in {}", host.name()))?;
         Ok(())

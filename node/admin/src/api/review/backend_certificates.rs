@@ -192,7 +192,7 @@ impl CertificateReader {
     }
 
     fn is_trusted_by_system(&self, chain: &Chain) -> bool {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = komainu_system::tls::crypto_provider().signature_verification_algorithms.all;
         ParsedCertificate::try_from(&chain[0]).is_ok_and(|own| {
             verify_server_cert_signed_by_trust_anchor(
                 &own,

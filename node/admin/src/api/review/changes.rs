@@ -76,7 +76,7 @@ async fn review(
         Change::Apply { .. } | Change::Restore { .. } | Change::ServiceAdd { .. } | Change::BackendAdd { .. }
     );
     if let Some(document) = document.as_ref().filter(|_| adds_settings) {
-        let policy = Some(policy).filter(|_| !is_viewer);
+        let policy = (!is_viewer).then_some(policy);
         (review.warnings, review.holders) = validate(context, state, document, policy, has_addresses).await?;
     }
     if let Some(document) = document.as_ref().filter(|_| policy.takes_over && review.holders.is_empty()) {

@@ -254,7 +254,7 @@ impl SupervisorThread {
             servers: ServersLoadedInHaproxy::new(&model, &pools, &servers),
             shared_hash_maps: MapsLoadedInHaproxy::new(&model, &pools, shared_hash_maps),
             routes: RoutesLoadedInHaproxy::new(model.clone(), paths.listener_paths),
-            config_model: Some(model).filter(|_| !is_interim),
+            config_model: (!is_interim).then_some(model),
             confirmed_servers: servers,
             maintenance,
             unsent_maintenance_commands: Vec::new(),

@@ -110,7 +110,7 @@ fn build_request(id: u16, name: &str) -> Result<Vec<u8>, SimpleDnsError> {
         false,
     ));
     *packet.opt_mut() =
-        Some(OPT { opt_codes: Vec::new(), udp_packet_size: MAX_UDP_RESPONSE_LEN, version: 0 });
+        Some(OPT { opt_codes: Vec::new(), udp_packet_size: MAX_UDP_RESPONSE_LEN, version: 0, flags: 0 });
     packet.build_bytes_vec()
 }
 

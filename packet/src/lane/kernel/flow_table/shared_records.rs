@@ -100,7 +100,7 @@ impl SharedFlowTable for EbpfFlowRecords {
         let Some((word, shift)) = state.origin_word(id.0) else { return };
         // The eBPF program may be writing the other half of the word.
         let replace = |old: u64| Some(old & !(u64::from(u32::MAX) << shift) | u64::from(origin.0) << shift);
-        let _ = word.fetch_update(Ordering::Relaxed, Ordering::Relaxed, replace);
+        let _ = word.try_update(Ordering::Relaxed, Ordering::Relaxed, replace);
     }
 
     fn holds(&self, id: FlowId, key: &FlowKey, backend: u32, (snat, snat_port): (IpAddr, u16)) -> bool {

@@ -6,7 +6,6 @@
 //! itself, as on a balancer of its own. The other nodes share the first CPU with the generator.
 
 mod clients;
-#[expect(clippy::unwrap_used, reason = "the system tests share this file")]
 #[path = "../../../../tests/system/overload/cpu_limit.rs"]
 mod cpu_limit;
 

@@ -74,7 +74,7 @@ impl TlsFiles {
                 )
             })?;
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(komainu_system::tls::crypto_provider());
         let chains =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
                 .build()

@@ -74,7 +74,7 @@ pub(super) async fn start(speaks: Speaks, respond: Respond) -> u16 {
     let port = listener.local_addr().unwrap().port();
     let made = rcgen::generate_simple_self_signed(["appliance.invalid".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(komainu_system::tls::crypto_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls =
         TlsAcceptor::from(Arc::new(builder.with_single_cert(vec![made.cert.der().clone()], key).unwrap()));
