@@ -254,11 +254,11 @@ impl Netlink {
 
 fn route_message(to: IpAddr, prefix: u8, via: IpAddr) -> Result<RouteMessage> {
     match (to, via) {
-        (IpAddr::V4(to), IpAddr::V4(via)) => Ok(RouteMessageBuilder::<std::net::Ipv4Addr>::new()
+        (IpAddr::V4(to), IpAddr::V4(via)) => Ok(RouteMessageBuilder::<std::net::Ipv4Addr>::new_static()
             .destination_prefix(to, prefix)
             .gateway(via)
             .build()),
-        (IpAddr::V6(to), IpAddr::V6(via)) => Ok(RouteMessageBuilder::<std::net::Ipv6Addr>::new()
+        (IpAddr::V6(to), IpAddr::V6(via)) => Ok(RouteMessageBuilder::<std::net::Ipv6Addr>::new_static()
             .destination_prefix(to, prefix)
             .gateway(via)
             .build()),
