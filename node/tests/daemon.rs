@@ -581,7 +581,7 @@ fn restarted_node_runs_without_unavailable_listeners_and_opens_them_later() {
     let fixture = DaemonFixture::new();
     let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let (console, admin) = (free(), free());
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = rcgen::CertificateParams::new(vec!["w".to_owned()]).unwrap().self_signed(&key).unwrap();
     fixture.write_file("w.crt", &certificate.pem());
     fixture.write_file("w.key", &key.serialize_pem());

@@ -31,7 +31,7 @@ impl CertificateAuthority {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.self_signed(&key).unwrap();
         CertificateAuthority { certificate, issuer: Issuer::new(params, key) }
     }
@@ -119,7 +119,7 @@ impl CertificateAuthority {
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_before = begin.unwrap_or(params.not_before);
         params.not_after = end;
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cert = params.signed_by(&key, &self.issuer).unwrap().pem();
         IssuedCertificate { cert, key: key.serialize_pem() }
     }

@@ -239,7 +239,11 @@ mod tests {
     fn certificate(attribute: DnType, value: impl Into<DnValue>) -> Vec<u8> {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(attribute, value);
-        params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().to_vec()
+        params
+            .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .der()
+            .to_vec()
     }
 
     fn role_of_certificate_with_ou(unit: impl Into<DnValue>) -> UserRole {

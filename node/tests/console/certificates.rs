@@ -18,7 +18,7 @@ backend = [{ name = "app1", address = "192.0.2.11", port = 8080 }]
 
 /// Returns a self-signed certificate and its key as PEM.
 pub fn self_signed_pem(host: &str) -> [String; 2] {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     [CertificateParams::new([host.to_owned()]).unwrap().self_signed(&key).unwrap().pem(), key.serialize_pem()]
 }
 

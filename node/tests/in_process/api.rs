@@ -359,7 +359,7 @@ impl TestCa {
     fn new() -> TestCa {
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.self_signed(&key).unwrap();
         TestCa { certificate, issuer: rcgen::Issuer::new(params, key) }
     }
@@ -376,7 +376,7 @@ impl TestCa {
         if let Some(unit) = unit {
             params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, unit);
         }
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
     }
 }

@@ -45,7 +45,7 @@ fn start_tls_server(chain: &[&rcgen::Certificate], key: &KeyPair) -> String {
 
 /// Returns the server's URL, and its certificate as PEM.
 fn start_self_signed(params: &CertificateParams) -> (String, String) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = params.self_signed(&key).unwrap();
     (start_tls_server(&[&certificate], &key), certificate.pem())
 }
@@ -143,7 +143,8 @@ fn certificate_that_the_proxy_would_reject_is_not_pinned() {
 
     let mut ca = params_for("ca.lan");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (ca_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let (ca_key, key) =
+        (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), KeyPair::generate().unwrap());
     let root = ca.self_signed(&ca_key).unwrap();
     let issued = params_for("app.lan").signed_by(&key, &Issuer::new(ca, ca_key)).unwrap();
     assert_contains(

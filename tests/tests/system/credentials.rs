@@ -330,7 +330,7 @@ fn check_role_name_parsing(site: &mut AdminApiFixture) {
     for (unit, is_admin) in [("Komainu:viewer", false), ("KOMAINU: guest", false), ("Komainu team", true)] {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, unit);
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         fs::write(site.tls_file_path("dave.crt"), params.signed_by(&key, &ca).unwrap().pem()).unwrap();
         fs::write(site.tls_file_path("dave.key"), key.serialize_pem()).unwrap();
         let output = site.apply(is_admin, "dave", &http_service_config(""), &[]);

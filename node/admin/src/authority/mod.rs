@@ -83,7 +83,8 @@ impl CertificateAuthority {
     /// Fails if the system provides no random numbers.
     pub fn generate() -> Result<Self, String> {
         let params = ca_params();
-        let own = KeyPair::generate().map_err(certificate_generation_error)?;
+        let own =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(certificate_generation_error)?;
         let certificate = params.self_signed(&own).map_err(certificate_generation_error)?.pem();
         let pair = CertificateAndKey { certificate, key: own.serialize_pem() };
         Ok(CertificateAuthority { issuer: Issuer::new(params, own), certificate_and_key: pair })
@@ -189,7 +190,8 @@ impl CertificateAuthority {
         addresses: &[String],
         days: Option<u16>,
     ) -> Result<CertificateAndKey, String> {
-        let own = KeyPair::generate().map_err(certificate_generation_error)?;
+        let own =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(certificate_generation_error)?;
         let certificate = self.sign(purpose, name, addresses, days, &own)?;
         Ok(CertificateAndKey { certificate, key: own.serialize_pem() })
     }

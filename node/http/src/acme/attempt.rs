@@ -238,7 +238,7 @@ impl AcmeOrderAttempt<'_> {
         let failed = |error: &dyn std::error::Error| {
             AcmeAttemptError::Temporary(format!("failed to generate a private key: {error}"))
         };
-        let new = KeyPair::generate().map_err(|error| failed(&error))?;
+        let new = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error))?;
         let sealed = secret.encrypt_stored_secret(&purpose, new.serialize_pem().as_bytes());
         let sealed = STANDARD.encode(sealed.map_err(|error| failed(&error))?);
         self.attempt_state =

@@ -225,7 +225,7 @@ pub fn generate_self_signed(hosts: &[String]) -> Result<ValidatedCertificateChai
     let mut params = CertificateParams::new(hosts.to_vec()).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, "not issued yet");
-    let key = KeyPair::generate().map_err(failed)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let chain = params.self_signed(&key).map_err(failed)?.pem();
     validate_chain_and_key(&chain, &key.serialize_pem(), now_ms())
 }
@@ -310,12 +310,12 @@ mod tests {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, authority);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let own = KeyPair::generate().unwrap();
+        let own = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let ca = params.self_signed(&own).unwrap().pem();
         let issuer = Issuer::new(params, own);
         let mut params = CertificateParams::new(vec![host.to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, host);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         (params.signed_by(&key, &issuer).unwrap().pem(), ca, key.serialize_pem())
     }
 

@@ -35,7 +35,7 @@ impl Directory {
     }
 
     pub fn with_certificate(parameters: rcgen::CertificateParams) -> Directory {
-        let signing_key = rcgen::KeyPair::generate().unwrap();
+        let signing_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let made = rcgen::CertifiedKey { cert: parameters.self_signed(&signing_key).unwrap(), signing_key };
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
         let tls = ServerConfig::builder_with_provider(Arc::new(komainu_system::tls::crypto_provider()))

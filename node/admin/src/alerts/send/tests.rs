@@ -16,10 +16,10 @@ use super::*;
 fn test_ca_and_server_config() -> (String, Arc<ServerConfig>) {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let own = KeyPair::generate().unwrap();
+    let own = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let ca = params.self_signed(&own).unwrap().pem();
     let issuer = Issuer::new(params, own);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let server = CertificateParams::new(certificate_names()).unwrap().signed_by(&key, &issuer).unwrap();
     (ca, tls_server_config_for(&server, &key))
 }
@@ -128,7 +128,7 @@ fn webhook_is_called_only_if_its_certificate_is_trusted() {
     for (is_ca, arrives) in [(IsCa::Ca(BasicConstraints::Unconstrained), false), (IsCa::ExplicitNoCa, true)] {
         let mut params = CertificateParams::new(certificate_names()).unwrap();
         params.is_ca = is_ca;
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let own = params.self_signed(&key).unwrap();
         let (address, _request) = hook(tls_server_config_for(&own, &key), "204 No Content");
         match send(&mut ReceiverSettings { trust: own.pem(), ..target(address) }, &test_alert_message()) {
