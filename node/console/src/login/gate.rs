@@ -182,7 +182,8 @@ pub(super) fn outside_account(method: &str, name: &str) -> String {
 /// Returns `next` if it is a path on this console, and otherwise `/`. This prevents open redirects.
 pub(super) fn safe_redirect_path(next: &str) -> &str {
     // Browsers remove tabs from URLs, so `/<tab>/example.com` would lead to another site.
-    let odd = |c: char| c == '\\' || c.is_control();
+    // The console's own links are ASCII, as the header `Location` must be.
+    let odd = |c: char| c == '\\' || c.is_control() || !c.is_ascii();
     let ours = next.starts_with('/') && !next.starts_with("//") && !next.contains(odd);
     if ours && !next.starts_with("/login") { next } else { "/" }
 }
@@ -201,6 +202,7 @@ mod tests {
             "/\t/example.com",
             "/login?next=/",
             "javascript:x",
+            "/zürich",
         ] {
             assert_eq!(safe_redirect_path(next), "/", "{next}");
         }

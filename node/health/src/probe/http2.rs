@@ -49,7 +49,7 @@ fn build_request(
         .method(check.method.as_deref().unwrap_or("GET"))
         .uri(format!("{scheme}://{host}{}", percent_encoded(&check.path)));
     for (name, value) in check.headers.iter().filter_map(|line| split_header(line)) {
-        request = request.header(name, value);
+        request = request.header(name, value.as_bytes());
     }
     if request.headers_ref().is_some_and(|headers| !headers.contains_key("user-agent")) {
         request = request.header("user-agent", concat!("komainu/", env!("CARGO_PKG_VERSION")));
@@ -73,4 +73,16 @@ async fn read_response(
 
 fn describe_error(error: &hyper::Error) -> String {
     format!("HTTP/2: {}", error.source().map_or_else(|| error.to_string(), ToString::to_string))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_value_may_be_outside_ascii() {
+        let check = HealthCheck { headers: vec!["X-Site: Zürich".to_owned()], ..HealthCheck::default() };
+        let request = build_request(([192, 0, 2, 1], 80).into(), false, &check).unwrap();
+        assert_eq!(request.headers()["x-site"].as_bytes(), "Zürich".as_bytes());
+    }
 }

@@ -22,7 +22,7 @@ pub(super) fn encode(address: SocketAddr, default_port: u16, check: &HealthCheck
         })
         .map_err(|e| format!("invalid path \"{}\": {e}", check.path))?;
     let host = host_header(address, default_port, check.host.as_deref());
-    HeaderValue::from_str(&host)
+    HeaderValue::from_bytes(host.as_bytes())
         .map_err(|_| format!("invalid host \"{host}\": it is not a valid header value"))?;
     let mut request = format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n");
     let mut has_agent = false;
@@ -77,6 +77,12 @@ mod tests {
 
     fn encode_request_as_text(check: &HealthCheck) -> Result<String, String> {
         encode(([192, 0, 2, 1], 80).into(), 80, check).map(|r| String::from_utf8(r).unwrap())
+    }
+
+    #[test]
+    fn host_may_be_outside_ascii() {
+        let check = HealthCheck { host: Some("zürich.example".to_owned()), ..HealthCheck::default() };
+        assert!(encode_request_as_text(&check).unwrap().contains("\r\nHost: zürich.example\r\n"));
     }
 
     #[test]
