@@ -110,6 +110,9 @@ fn generated_go_and_python_clients_decode_real_responses() {
             ["--global-property", "apiTests=false,modelTests=false,apiDocs=false,modelDocs=false"];
         run_command(command("openapi-generator-cli", &args).args(only_code)).unwrap();
     }
+    // The generator's own file names a newer Go than Debian 12 has, and lists only dependencies of its tests.
+    let module = "module github.com/GIT_USER_ID/GIT_REPO_ID\ngo 1.19\n";
+    std::fs::write(api.certificate_dir.join("go/go.mod"), module).unwrap();
     std::fs::create_dir(api.certificate_dir.join("go/check")).unwrap();
     std::fs::copy(sources.join("check.go"), api.certificate_dir.join("go/check/main.go")).unwrap();
     run_command(
