@@ -143,8 +143,10 @@ fn certificate_that_the_proxy_would_reject_is_not_pinned() {
 
     let mut ca = params_for("ca.lan");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (ca_key, key) =
-        (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), KeyPair::generate().unwrap());
+    let (ca_key, key) = (
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     let root = ca.self_signed(&ca_key).unwrap();
     let issued = params_for("app.lan").signed_by(&key, &Issuer::new(ca, ca_key)).unwrap();
     assert_contains(
