@@ -67,6 +67,7 @@ impl Child {
                 for (target, source) in (0..).zip(streams) {
                     Errno::result(libc::dup2(source, target))?;
                 }
+                // The child's user may lack access to the daemon's directory, and HAProxy returns to its initial one.
                 Errno::result(libc::chdir(c"/".as_ptr()))?;
                 prepare()?;
                 reset_signal_handlers();
