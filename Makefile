@@ -166,6 +166,7 @@ lint: ## check formatting, run clippy, mypy and shellcheck, and run cargo-deny i
 	clang-format --dry-run --Werror packet/bpf/*.[ch] tests/bpf/*.c
 	mypy --strict --cache-dir target/mypy tests/runner
 	shellcheck .ci/run .ci/controller tests/*.sh
+	tests/same-features.sh
 	cargo clippy --workspace --all-targets -- -D warnings
 	.ci/controller cargo clippy $(CONTROLLER) --all-targets -- -D warnings
 	cargo clippy $(DNS) --all-targets -- -D warnings
