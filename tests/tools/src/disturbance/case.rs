@@ -36,6 +36,9 @@ pub enum Fault {
 pub(super) enum Requirement {
     /// No more connections break than with keepalived.
     NoWorseThanKeepalived,
+    /// No `nat` connection breaks. The others wait for the owner, and may then be reset. That includes idle ones,
+    /// because their clients may be listening, so keepalived can break fewer connections.
+    ResetAfterWait,
     /// No connection breaks, and the waiting group runs no hook.
     Harmless,
     /// No connection breaks, and no group runs a hook.
@@ -59,12 +62,14 @@ impl Disturbance {
     /// All disturbances, in the order in which they are run and printed.
     pub const ALL: [Disturbance; 15] = {
         use Fault::{Blackout, CpuSteal, IsolatedStandby, PowerLoss, Stun};
-        use Requirement::{Harmless, NoWorseThanKeepalived, Unnoticed, UnnoticedExceptInPair};
+        use Requirement::{
+            Harmless, NoWorseThanKeepalived, ResetAfterWait, Unnoticed, UnnoticedExceptInPair,
+        };
         use Role::{Owner, Standby, Witness};
         [
             Self::new("stun-owner-300ms", Stun(&[Owner], Duration::from_millis(300)), Harmless),
             Self::new("stun-owner-2s", Stun(&[Owner], Duration::from_secs(2)), Harmless),
-            Self::new("stun-owner-5s", Stun(&[Owner], Duration::from_secs(5)), NoWorseThanKeepalived),
+            Self::new("stun-owner-5s", Stun(&[Owner], Duration::from_secs(5)), ResetAfterWait),
             Self::new("stun-standby", Stun(&[Standby], Duration::from_secs(2)), Harmless),
             Self::new("stun-witness", Stun(&[Witness], Duration::from_secs(2)), Harmless),
             Self::new("stun-owner-standby", Stun(&[Owner, Standby], Duration::from_secs(2)), Harmless),

@@ -36,6 +36,7 @@ pub(super) struct BrokenConnection {
     pub activity: Activity,
     pub client_port: u16,
     pub noticed_at: Instant,
+    pub error_kind: io::ErrorKind,
     pub reason: String,
 }
 
@@ -101,6 +102,7 @@ impl Connection {
             activity: self.activity,
             client_port: self.client_port,
             noticed_at: Instant::now(),
+            error_kind: error.kind(),
             reason: error.to_string(),
         })
     }
