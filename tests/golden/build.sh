@@ -4,6 +4,8 @@
 # The binaries are also kept in $KOMAINU_CACHE, by commit, so they survive `make clean`.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+# The wrapper of CI would optimise these builds for a simulator that they do not run.
+unset RUSTC_WORKSPACE_WRAPPER
 cache=${KOMAINU_CACHE:-${XDG_CACHE_HOME:-${HOME:-/var/tmp}/.cache}/komainu-ci}
 case ${1:-all} in
   all) releases=$(cat tests/golden/releases.txt) ;;
