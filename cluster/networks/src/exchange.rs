@@ -10,6 +10,7 @@ use komainu_state::time::Instant;
 
 use crate::gateway::GatewayKind;
 use crate::judge::{NeighbourTable, NetworkJudge};
+use crate::layout::SERVICE_INTERFACE;
 use crate::neighbours::NetworkContact;
 use crate::peers::{Peer, PeerNetwork};
 
@@ -20,8 +21,12 @@ const MAX_RESULT_AGE: Duration = Duration::from_millis(1500);
 
 impl NetworkJudge {
     /// Pauses the probes of a group's gateways when another balancer begins to doubt one of them. Under a rate
-    /// limit, this node may get all responses without ever missing one.
+    /// limit, this node may get all responses without ever missing one. A node that hears no other balancer
+    /// may be cut off, so it does not pause the probes of its own gateway.
     pub fn give_peers_a_turn(&mut self, peers: &[Peer<'_>]) {
+        if !peers.iter().any(|peer| peer.is_balancer) {
+            self.node_gateway.contact.end_pause();
+        }
         let doubts: BTreeSet<(NodeId, GroupId)> = peers.iter().flat_map(gateway_doubts).collect();
         for (_, group) in doubts.difference(&self.gateway_doubts) {
             for (host, _) in self.layout.gateways_of_group(*group) {
@@ -31,6 +36,17 @@ impl NetworkJudge {
             }
         }
         self.gateway_doubts = doubts;
+    }
+
+    /// Returns the other balancers that may have lost the gateway of the service network. A balancer with
+    /// several interfaces can report that loss for its groups instead of the whole node.
+    pub(crate) fn peers_without_gateway(&self, peers: &[Peer<'_>]) -> BTreeSet<NodeId> {
+        let uses_service_network = |group: GroupId| self.layout.is_affected(group, &[SERVICE_INTERFACE]);
+        let lacks_gateway = |peer: &&Peer<'_>| {
+            peer.health.is_some_and(|health| health.gateway_reachable == Some(false))
+                || gateway_doubts(peer).any(|(_, group)| uses_service_network(group))
+        };
+        peers.iter().filter(lacks_gateway).map(|peer| peer.node).collect()
     }
 
     /// Returns the balancers to query before the next round, or `None` if the known reports suffice.

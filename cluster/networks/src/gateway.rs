@@ -123,9 +123,6 @@ impl GatewayContact {
             let ends_gap = self.history.responses == 0 && !is_lossy;
             let pause = if ends_gap { rule.pause_after_gap } else { rule.pause_after_response };
             self.rounds_to_skip = self.rounds_to_skip.max(pause);
-            if self.history.is_contested() {
-                self.rounds_to_skip = self.rounds_to_skip.max(rule.pause_if_contested);
-            }
         }
         if !std::mem::take(&mut self.is_awaited) {
             return;
@@ -144,6 +141,15 @@ impl GatewayContact {
         } else {
             Health::Up
         };
+        // A pause before the gateway is up again would make this node recover later than the others.
+        if has_responded && self.health == Health::Up && self.history.is_contested() {
+            self.rounds_to_skip = self.rounds_to_skip.max(rule.pause_if_contested);
+        }
+    }
+
+    /// Makes the next round probe the gateway.
+    pub(crate) fn end_pause(&mut self) {
+        self.rounds_to_skip = 0;
     }
 
     /// Leaves a responding gateway to another balancer for a while. A pause is not extended, because this node
@@ -152,6 +158,11 @@ impl GatewayContact {
         if self.history.responses > 0 && self.rounds_to_skip == 0 {
             self.rounds_to_skip = self.kind.rule().pause_after_gap;
         }
+    }
+
+    /// Returns whether the latest round got a response.
+    pub(crate) fn has_just_responded(&self) -> bool {
+        self.history.responses > 0 && self.skipped_rounds == 0
     }
 
     /// Returns whether the latest probe has failed, and the latest response is too old to contradict another

@@ -12,7 +12,7 @@ use crate::gateway::{GatewayContact, GatewayKind};
 use crate::layout::{Host, MacAddress, NetworkLayout, SERVICE_INTERFACE};
 use crate::neighbours::{NetworkContact, SEARCH_WIDTH};
 use crate::node_gateway::{NodeGateway, NodeGatewayContact};
-use crate::peers::{PeerNetwork, PeerReports};
+use crate::peers::{Peer, PeerNetwork, PeerReports};
 
 /// The wait for the replies to pings. Many routers ignore pings, so ARP or neighbour discovery follows.
 pub const PING_WAIT: Duration = Duration::from_millis(100);
@@ -175,8 +175,10 @@ impl NetworkJudge {
     }
 
     /// Records a miss for each host that has not responded, and compares the results with the other balancers'.
-    pub fn end_round(&mut self, now: Instant) {
+    pub fn end_round(&mut self, peers: &[Peer<'_>], now: Instant) {
         self.node_gateway.record(None);
+        let peers_without_gateway: BTreeSet<NodeId> = self.peers_without_gateway(peers);
+        self.node_gateway.compare_with_peers(peers_without_gateway);
         for key in Vec::from_iter(self.awaited_gateways()) {
             self.record_gateway_result(key, false, None);
         }

@@ -1,9 +1,10 @@
 //! Selects and follows the host that shows whether the service network works. A link can be up although its
 //! switch port leads nowhere.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use komainu_proto::domain::Health;
+use komainu_proto::domain::{Health, NodeId};
 use komainu_state::State;
 
 use crate::gateway::{GatewayContact, GatewayKind};
@@ -75,12 +76,20 @@ pub(crate) struct NodeGatewayContact {
     judged: Option<NodeGateway>,
     /// The hosts of the latest response, and the address that sent it.
     last_responder: Option<(NodeGateway, IpAddr)>,
+    /// The other balancers that lacked their gateway although this node got a response.
+    peers_with_own_fault: BTreeSet<NodeId>,
 }
 
 impl Default for NodeGatewayContact {
     fn default() -> NodeGatewayContact {
         let contact = GatewayContact::new(GatewayKind::Node);
-        NodeGatewayContact { contact, probed: None, judged: None, last_responder: None }
+        NodeGatewayContact {
+            contact,
+            probed: None,
+            judged: None,
+            last_responder: None,
+            peers_with_own_fault: BTreeSet::new(),
+        }
     }
 }
 
@@ -123,6 +132,21 @@ impl NodeGatewayContact {
             self.last_responder = Some((gateway.clone(), address));
         }
         self.judged = Some(gateway);
+    }
+
+    /// Declares a silent gateway down if another balancer has lost its own since the latest response. After a
+    /// pause, this node would otherwise seem to reach a failed gateway for long enough to get the groups.
+    pub(crate) fn compare_with_peers(&mut self, peers_without_gateway: BTreeSet<NodeId>) {
+        if self.contact.has_just_responded() {
+            self.peers_with_own_fault = peers_without_gateway;
+            return;
+        }
+        self.peers_with_own_fault.retain(|peer| peers_without_gateway.contains(peer));
+        let has_new_loss: bool = peers_without_gateway != self.peers_with_own_fault;
+        if has_new_loss && self.contact.is_silent() && self.contact.health == Health::Up {
+            self.contact.health = Health::Down;
+            tracing::info!("the gateway responds neither to this node nor to another balancer");
+        }
     }
 
     /// Returns the gateway's health, or `None` if the node has no gateway.

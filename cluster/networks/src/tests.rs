@@ -97,7 +97,7 @@ impl Balancer {
                 self.judge.record_response(request.host, Some([2; 6]));
             }
         }
-        self.judge.end_round(Instant(0));
+        self.judge.end_round(&[], Instant(0));
     }
 
     fn assess(&mut self, node: NodeObservation, peer_reaches_gateway: bool) -> SelfHealth {
@@ -167,6 +167,39 @@ fn node_gateway_is_down_after_three_misses_and_up_after_two_responses() {
     };
     assert_eq!([(); 3].map(|()| health_after(&[])), [Health::Up, Health::Up, Health::Down]);
     assert_eq!([(); 2].map(|()| health_after(&[NODE_GATEWAY])), [Health::Down, Health::Up]);
+}
+
+/// Returns a balancer that has just begun a pause, because its gateway has had two gaps in quick succession.
+fn balancer_with_contested_gateway() -> Balancer {
+    let mut balancer = Balancer::with_gateway(NodeGateway::Configured(NODE_GATEWAY), &[NODE_GATEWAY], 1);
+    for responding in [&[][..], &[NODE_GATEWAY], &[], &[NODE_GATEWAY]] {
+        balancer.play_round(responding, &[]);
+    }
+    balancer
+}
+
+#[test]
+fn contested_gateway_is_up_again_after_two_rounds() {
+    let mut balancer = balancer_with_contested_gateway();
+    balancer.play(3, &[], &[]);
+    assert_eq!(balancer.judge.node_gateway_health(), Some(Health::Down));
+    balancer.play(1, &[NODE_GATEWAY], &[]);
+    assert_eq!(balancer.judge.node_gateway_health(), Some(Health::Up));
+}
+
+#[test]
+fn balancer_pauses_only_while_it_hears_another_balancer() {
+    let health = SelfHealth::default();
+    let witness = Peer { is_balancer: false, ..peer(&health) };
+    for (peers, expected) in [(&[peer(&health)][..], 5), (&[witness], 3), (&[], 3)] {
+        let mut balancer = balancer_with_contested_gateway();
+        let rounds_until_down = (1..10).find(|_| {
+            balancer.judge.give_peers_a_turn(peers);
+            balancer.play_round(&[], &[]);
+            balancer.judge.node_gateway_health() == Some(Health::Down)
+        });
+        assert_eq!(rounds_until_down, Some(expected), "{peers:?}");
+    }
 }
 
 #[test]

@@ -6,6 +6,8 @@
 //! | `wire` | models the switches, gateways and clients |
 //! | `site` | plays the rounds of probes, and passes the results to the heartbeats |
 
+#[cfg(test)]
+mod shared_fault_tests;
 mod site;
 #[cfg(test)]
 mod tests;

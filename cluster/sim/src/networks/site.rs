@@ -171,7 +171,8 @@ impl Site {
                 (at + nanoseconds(REQUEST_INTERVAL), Step::SendRequests { attempt: attempt + 1 })
             }
             Step::End => {
-                station.judge.end_round(Instant(at));
+                let healths = self.healths_of_peers(node);
+                station.judge.end_round(&self.peers(&healths), Instant(at));
                 let interval = round_interval(self.world.random.below(1000) as f64 / 1000.0);
                 (station.round_began_at + nanoseconds(interval), Step::Begin)
             }

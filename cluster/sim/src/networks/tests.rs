@@ -114,6 +114,24 @@ fn node_gateway_that_responds_twice_a_second_does_not_keep_moving_the_groups() {
     }
 }
 
+/// The other two balancers miss single probes, which must not count as the same loss.
+#[test]
+fn balancer_without_a_gateway_does_not_move_the_group_between_two_that_share_a_limited_one() {
+    for seed in 1..=4 {
+        let names_node_gateway = seed % 2 == 0;
+        let shape = SiteShape { roles: &[Role::Balancer; 3], has_one_interface: true, names_node_gateway };
+        let mut site = Site::form(seed, shape).unwrap();
+        site.run_for(4 * SECOND).unwrap();
+        let standby = owner_on(&site, 0) % 3 + 1;
+        site.networks[0].faults.insert(standby, Fault::NoPathToGateway);
+        site.networks[0].rate_limit = Some(RateLimit::new(700 * MS));
+        site.run_for(30 * SECOND).unwrap();
+        let before = site.owners();
+        site.run_for(60 * SECOND).unwrap();
+        assert_eq!(site.owners(), before, "seed {seed}");
+    }
+}
+
 #[test]
 fn group_still_leaves_an_owner_that_loses_a_contested_gateway() {
     for seed in 1..=4 {

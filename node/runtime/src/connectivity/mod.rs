@@ -133,7 +133,7 @@ impl Connectivity {
                 let _ = timeout(QUERY_WAIT, query).await;
             }
             let gateway = self.select_node_gateway(configured_gateway, &view.state);
-            self.play_round(&mut prober, gateway).await;
+            self.play_round(&mut prober, gateway, &cluster).await;
             sleep_until(next_round).await;
         }
     }
@@ -159,7 +159,7 @@ impl Connectivity {
         configured.map(NodeGateway::Configured).or_else(of_default_route).or_else(backends)
     }
 
-    async fn play_round(&self, prober: &mut Prober, gateway: Option<NodeGateway>) {
+    async fn play_round(&self, prober: &mut Prober, gateway: Option<NodeGateway>, cluster: &ClusterHandle) {
         let began = Instant::now();
         let pinged =
             self.update(|judge| judge.begin_round(gateway, &prober::read_neighbour_table(&self.data_path)));
@@ -175,7 +175,8 @@ impl Connectivity {
             self.record_seen_hosts(prober);
         }
         self.await_pings(prober, began + PING_TIMEOUT).await;
-        self.update(|judge| judge.end_round(now()));
+        let view = cluster.cluster_view_watch().borrow().clone();
+        self.update(|judge| judge.end_round(&live_peers(&view), now()));
         let keeps_listening = self.judge().probes_neighbours();
         prober.end_round(keeps_listening);
     }
