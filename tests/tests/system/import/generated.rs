@@ -28,7 +28,7 @@ use super::{apply, configuration, difference_codes, try_import};
 
 const CASES_PER_ROUND: usize = 100;
 const FIRST_PORT: u16 = 10_000;
-/// How long the proxy may take to follow the health of a round's backends.
+/// How long either proxy may take to follow the health of a round's backends.
 const SETTLING_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
@@ -177,25 +177,28 @@ impl Bench {
     }
 
     fn compare(&self, case: &Case, report: &Value, probe: &Probe, totals: &mut Totals) -> Result<(), String> {
-        let (before, codes) =
-            (self.send(self.address_of("be2"), case, probe), difference_codes(report, |_| true));
+        let codes = difference_codes(report, |_| true);
+        let ask_haproxy = || self.send(self.address_of("be2"), case, probe);
+        let ask_komainu = || self.send(vip(0), case, probe);
+        let (mut before, mut after) = (ask_haproxy(), ask_komainu());
+        // One late health check takes a backend away from either proxy for a second, so a failure to serve is
+        // repeated. A request that gets through Komainu must be right at once.
+        let code = wait_for("the same response", SETTLING_TIMEOUT, || {
+            if let Some(code) = explain(probe, &codes, &before, &after) {
+                return Ok(code);
+            }
+            let difference = format!("{probe:?}: {before:?} became {after:?}");
+            if is_failure_to_serve(&before) {
+                before = ask_haproxy();
+            }
+            if is_failure_to_serve(&after) {
+                after = ask_komainu();
+            }
+            Err(difference)
+        })
+        .map_err(|error| format!("{error:#}"))?;
         totals.requests += 1;
         totals.denied += usize::from(before.backend.is_none());
-        let attempt = || {
-            let after = self.send(vip(0), case, probe);
-            explain(probe, &codes, &before, &after)
-                .ok_or_else(|| format!("{probe:?}: {before:?} became {after:?}"))
-        };
-        // Only a failure to serve is repeated. A request that gets through must be right at once.
-        let first = self.send(vip(0), case, probe);
-        let code = match explain(probe, &codes, &before, &first) {
-            Some(code) => code,
-            None if matches!(first.status, 0 | 503) && first.backend.is_none() => {
-                wait_for("the same response", SETTLING_TIMEOUT, attempt)
-                    .map_err(|error| format!("{error:#}"))?
-            }
-            None => return Err(format!("{probe:?}: {before:?} became {first:?}")),
-        };
         *totals.explained.entry(code).or_default() += 1;
         Ok(())
     }
@@ -216,6 +219,10 @@ impl Bench {
         }
         Response { backend: reply.parse().ok(), ..Response::default() }
     }
+}
+
+fn is_failure_to_serve(response: &Response) -> bool {
+    matches!(response.status, 0 | 503) && response.backend.is_none()
 }
 
 /// Returns "equal", or the code in the report that explains the difference.
