@@ -10,9 +10,6 @@ pub const CLIENT_HEADING: &str = "the client received:\n";
 pub const TIMEOUT: &str = "nothing in time";
 /// If the proxy rejects a request without reading all of it, a reset can overtake the response.
 const RESET: &str = "the end of the connection, with unread data";
-/// HAProxy's parser closes the connection at once after these responses. The second is for a body in an
-/// HTTP/1.0 request whose method takes none.
-const PARSER_REJECTIONS: [&str; 2] = ["HTTP/1.1 400 ", "HTTP/1.1 413 "];
 /// The proxy reads at most this much of a request before it rejects the headers.
 const BUFFER_BYTES: usize = 32_768;
 /// Longer headers may reach the proxy in several parts.
@@ -55,13 +52,12 @@ pub fn describe(
     text
 }
 
-/// Returns whether the backends saw the same, and one client got a reset instead of the other's rejection.
+/// Returns whether the backends saw the same, and one client got a reset instead of the other's status 400.
 pub fn differ_by_reset(one: &str, other: &str) -> bool {
     let (one_backends, one_client) = one.split_once(CLIENT_HEADING).unwrap();
     let (other_backends, other_client) = other.split_once(CLIENT_HEADING).unwrap();
     let clients = [one_client, other_client];
-    let is_rejection = |client: &&str| PARSER_REJECTIONS.iter().any(|status| client.starts_with(status));
-    let has_rejection = clients.iter().any(is_rejection);
+    let has_rejection = clients.iter().any(|client| client.starts_with("HTTP/1.1 400 "));
     one_backends == other_backends && has_rejection && clients.contains(&RESET)
 }
 
