@@ -99,14 +99,14 @@ struct {
 
 struct lines {
     UINT(type, BPF_MAP_TYPE_ARRAY);
-    UINT(max_entries, 1);
-    UINT(map_flags, BPF_F_MMAPABLE | BPF_F_INNER_MAP);
+    UINT(max_entries, INDEX_LINES_PER_BLOCK);
+    UINT(map_flags, BPF_F_MMAPABLE);
     UINT(key_size, sizeof(u32));
     UINT(value_size, sizeof(struct line));
 };
 
-/* The index that finds a flow by its tuples (table.h). The map has two entries so that a larger
- * index can be filled while the current one is in use. */
+/* The blocks of the index that finds a flow by its tuples (table.h). The even keys hold one index and
+ * the odd keys another, so that a larger index can be filled while the current one is in use. */
 struct {
     UINT(type, BPF_MAP_TYPE_ARRAY_OF_MAPS);
     UINT(max_entries, 2);

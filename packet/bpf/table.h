@@ -133,7 +133,7 @@ INLINE u64 find_slot_with_hash(const struct line *line, u32 hash)
 /* One of the two flow indexes in the BPF map `names`, with the shift that turns a hash into a line
  * number. */
 struct index_ref {
-    void *lines;
+    u32 entry;
     u32 shift;
 };
 
@@ -141,8 +141,7 @@ struct index_ref {
  * INDEX_GROWING is set. */
 INLINE struct index_ref index_at(u64 word, u32 larger)
 {
-    u32 entry = INDEX_ENTRY(word) ^ larger;
-    return (struct index_ref){map_lookup(&names, &entry), larger ? INDEX_NEXT_SHIFT(word) : INDEX_SHIFT(word)};
+    return (struct index_ref){INDEX_ENTRY(word) ^ larger, larger ? INDEX_NEXT_SHIFT(word) : INDEX_SHIFT(word)};
 }
 
 /* The flow index that receives new tuples: 0 for the active index, 1 for the larger one. */
@@ -151,8 +150,13 @@ INLINE struct index_ref index_at(u64 word, u32 larger)
 /* Returns the line of the flow index that is `probe` lines after the line that the hash selects. */
 INLINE struct line *line_at(struct index_ref in, u32 hash, u32 probe)
 {
-    u32 at = ((hash >> in.shift) + probe) & (0xffffffff >> in.shift);
-    return in.lines ? map_lookup(in.lines, &at) : 0;
+    u32 line = ((hash >> in.shift) + probe) & (0xffffffff >> in.shift);
+    u32 at = (line >> INDEX_LINES_PER_BLOCK_LOG2) * 2 + in.entry;
+    void *block = map_lookup(&names, &at);
+    if (!block)
+        return 0;
+    at = line & (INDEX_LINES_PER_BLOCK - 1);
+    return map_lookup(block, &at);
 }
 
 /* The following functions search a tuple's whole probe sequence. They are global functions, so the

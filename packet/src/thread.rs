@@ -18,13 +18,26 @@ const TIME_SLICE_NS: u64 = 100_000;
 /// # Errors
 /// `EPERM` without `CAP_SYS_NICE`. The thread then keeps its normal priority.
 pub fn raise_thread_priority() -> io::Result<()> {
+    set_thread_priority(FORWARDING_THREAD_NICE, TIME_SLICE_NS)
+}
+
+/// Gives the calling thread the default priority. A thread inherits the priority of the thread that starts it.
+///
+/// # Errors
+/// `EPERM` if the priority is already lower, and the thread lacks `CAP_SYS_NICE`.
+pub(crate) fn reset_thread_priority() -> io::Result<()> {
+    set_thread_priority(0, 0)
+}
+
+/// A time slice of 0 selects the kernel's default.
+fn set_thread_priority(nice: i32, time_slice_ns: u64) -> io::Result<()> {
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
         sched_policy: libc::SCHED_OTHER as u32,
         sched_flags: 0,
-        sched_nice: FORWARDING_THREAD_NICE,
+        sched_nice: nice,
         sched_priority: 0,
-        sched_runtime: TIME_SLICE_NS,
+        sched_runtime: time_slice_ns,
         sched_deadline: 0,
         sched_period: 0,
     };

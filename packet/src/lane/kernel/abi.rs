@@ -139,10 +139,10 @@ pub const MAX_SUMMARY_NETWORKS: usize = 7;
 pub const HOST_BLOOM_FILTER_WORDS: usize = 8;
 /// The number of secret keys for hashing flow tuples.
 pub const FLOW_HASH_KEY_COUNT: usize = 11;
-pub const FLOWS_PER_BLOCK_LOG2: u32 = 16;
+pub const FLOWS_PER_BLOCK_LOG2: u32 = 14;
 /// The eBPF flow table is allocated in blocks, and each block stores this many flows.
 pub const FLOWS_PER_BLOCK: u32 = 1 << FLOWS_PER_BLOCK_LOG2;
-pub const CACHE_LINES_PER_BLOCK_LOG2: u32 = 14;
+pub const CACHE_LINES_PER_BLOCK_LOG2: u32 = 12;
 /// The number of 64-byte flow cache buckets per allocation block of the eBPF flow table. Each block
 /// holds its flow records first, followed by these buckets and by the origins of its flows.
 pub const CACHE_LINES_PER_BLOCK: u32 = 1 << CACHE_LINES_PER_BLOCK_LOG2;
@@ -176,6 +176,9 @@ pub const CACHE_ENTRY_KEY_SHIFT: u32 = 27;
 pub const SERVICE_TAG_COUNT: u32 = 1 << 10;
 /// The number of flow tuples that one bucket ([`Line`]) of the flow hash table holds.
 pub const INDEX_SLOTS_PER_LINE: usize = 7;
+pub const INDEX_LINES_PER_BLOCK_LOG2: u32 = 14;
+/// The flow hash table is allocated in blocks of this many buckets.
+pub const INDEX_LINES_PER_BLOCK: u32 = 1 << INDEX_LINES_PER_BLOCK_LOG2;
 /// The maximum number of consecutive buckets of the flow hash table that a lookup probes.
 pub const MAX_FLOW_INDEX_PROBES: u32 = 8;
 /// User space preallocates flow table records for each CPU, so that the eBPF program can create

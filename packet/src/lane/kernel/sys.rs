@@ -28,8 +28,6 @@ pub const TYPE_HASH: u32 = 1;
 pub const FLAG_NO_PREALLOC: u32 = 1;
 /// `BPF_F_MMAPABLE`.
 pub const FLAG_MMAPABLE: u32 = 1 << 10;
-/// `BPF_F_INNER_MAP`.
-pub const FLAG_INNER_MAP: u32 = 1 << 12;
 
 fn bpf_syscall<T>(command: u32, attributes: &mut T) -> io::Result<i32> {
     // SAFETY: `attributes` is a prefix of `union bpf_attr` for this command, and its pointers are

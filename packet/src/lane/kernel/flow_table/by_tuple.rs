@@ -7,7 +7,7 @@ use std::io;
 use super::growth_stage::FlowTableGrowthStage;
 use super::table::{FlowTable, FlowTableState};
 use crate::flow::BackendKey;
-use crate::lane::kernel::abi::{FlowKey, FlowTableRecord, Line, NOBODY, Plain};
+use crate::lane::kernel::abi::{FlowKey, FlowTableRecord, NOBODY};
 
 impl FlowTable {
     /// Inserts a flow, together with its reply tuple if it has one. Other flows with the same tuples
@@ -66,9 +66,7 @@ impl FlowTable {
         }
         let records: HashSet<u32> =
             inner.used_index_slots().into_iter().map(|slot| slot as u32 - 1).collect();
-        for line in 0..inner.index.buckets.len() {
-            inner.index.buckets.write(line, &Line::zeroed());
-        }
+        inner.index.clear();
         inner.clear_flow_cache();
         inner.free_flow_record_indexes.extend(records);
         let FlowTableState { free_flow_record_indexes: free, deferred_free_list: deferred, .. } = &mut *inner;
@@ -84,7 +82,7 @@ impl FlowTableState {
         let (index, other) = self.primary_and_secondary_hash_tables();
         let indices = std::iter::once(index).chain(other);
         let lines =
-            indices.flat_map(|index| (0..index.buckets.len()).flat_map(|line| index.bucket_slots(line)));
+            indices.flat_map(|index| (0..index.bucket_count).flat_map(|line| index.bucket_slots(line)));
         lines.filter(|slot| *slot as u32 != 0).collect()
     }
 }

@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn cache_size_follows_occupancy_with_few_resizes() {
         let mut lines = FlowCacheSize::default();
-        let blocks = 64;
+        let blocks = (1 << 20) / CACHE_LINES_PER_BLOCK;
         let mut now = BootTime(0);
         let mut settle = |lines: &mut FlowCacheSize, flows: u32| {
             let age = lines.generation;

@@ -5,7 +5,7 @@
 //! ([`FlowTable::grow`]):
 //!
 //! 1. A larger index and more records are allocated on a background thread, because the kernel takes
-//!    milliseconds for that. The first larger index is allocated while the table is still nearly empty
+//!    milliseconds for that (`blocks`). The first larger index is allocated while the table is still nearly empty
 //!    ([`crate::lane::kernel::program::MapCapacities::preallocated_flows`]).
 //! 2. The larger index is published, and the eBPF program starts to search both indexes. A
 //!    background thread then waits for an RCU grace period. A program run that started earlier
@@ -18,11 +18,13 @@
 //! At every step the eBPF program can find all existing tuples and insert new ones.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::background::{join_background_thread, spawn_background_thread};
+use super::blocks::insert_blocks;
 use super::growth_stage::{
     FlowTableGrowthStage, FlowTableGrowthStatus, FlowTableReserve, MemoryForLargerFlowTable,
 };
@@ -30,6 +32,7 @@ use super::index::FlowIndex;
 use super::table::{FlowTable, FlowTableState, table_full_error};
 use crate::lane::kernel::abi::MAX_RESERVED_RECORDS_PER_CPU;
 use crate::lane::kernel::sys::insert_inner_map;
+use crate::thread::reset_thread_priority;
 use crate::time::BootTime;
 
 /// The factor by which the flow table's capacity grows.
@@ -101,7 +104,12 @@ impl FlowTable {
     ) -> io::Result<JoinHandle<io::Result<MemoryForLargerFlowTable>>> {
         let (present, entry) = (inner.flow_pool_blocks.len() as u32, inner.active_index_map_key ^ 1);
         let outer = Arc::clone(&self.bpf_maps_of_maps);
-        spawn_background_thread(move || MemoryForLargerFlowTable::new(&outer, entry, present, capacity))
+        spawn_background_thread(move || {
+            // The engine must catch up between two blocks, if it shares the CPU. A failure leaves the priority as
+            // it is, which only delays the engine.
+            let _ = reset_thread_priority();
+            MemoryForLargerFlowTable::new(&outer, entry, present, capacity)
+        })
     }
 
     fn install_larger_index(
@@ -177,7 +185,7 @@ impl FlowTable {
                 }
             }
             FlowTableGrowthStage::Copying { new_index: next, capacity, copied_buckets: at } => {
-                let end = at.saturating_add(BUCKETS_COPIED_PER_GROWTH_STEP).min(inner.index.buckets.len());
+                let end = at.saturating_add(BUCKETS_COPIED_PER_GROWTH_STEP).min(inner.index.bucket_count);
                 let slots = (at..end)
                     .flat_map(|line| inner.index.bucket_slots(line))
                     .filter(|slot| *slot as u32 != 0);
@@ -189,7 +197,7 @@ impl FlowTable {
                          the slow path through user space"
                     );
                 }
-                if end < inner.index.buckets.len() {
+                if end < inner.index.bucket_count {
                     inner.growth_stage =
                         FlowTableGrowthStage::Copying { new_index: next, capacity, copied_buckets: end };
                     return Ok(FlowTableGrowthStatus::Copying);
@@ -219,8 +227,11 @@ impl FlowTable {
         capacity: u32,
         inserts_into_new_index: bool,
     ) -> io::Result<()> {
-        let (outer, entry, map) =
-            (Arc::clone(&self.bpf_maps_of_maps), inner.active_index_map_key ^ 1, next.map_fd.try_clone()?);
+        let (outer, entry, map) = (
+            Arc::clone(&self.bpf_maps_of_maps),
+            inner.active_index_map_key ^ 1,
+            Arc::clone(&next.first_block_fd),
+        );
         let (go, went) = std::sync::mpsc::channel();
         // Start the background thread first. If that fails, the eBPF program must never see the new
         // hash table.
@@ -244,21 +255,19 @@ impl FlowTable {
     /// happen even if removing the old table fails, because only the larger table contains all
     /// flows.
     fn activate_index(&self, inner: &mut FlowTableState, next: FlowIndex, capacity: u32) {
-        let map = next.map_fd.try_clone();
+        let map: Arc<OwnedFd> = Arc::clone(&next.first_block_fd);
         inner.index = next;
-        let old_entry = inner.active_index_map_key;
+        let old_keys = FlowIndex::keys(inner.active_index_map_key, inner.capacity);
         inner.active_index_map_key ^= 1;
         inner.capacity = capacity;
         self.publish_index_and_cache_size(inner);
         tracing::debug!(capacity, "the flow table has grown");
         let (outer, entry) = (Arc::clone(&self.bpf_maps_of_maps), inner.active_index_map_key);
-        let left = map.and_then(|map| {
-            spawn_background_thread(move || {
-                insert_inner_map(&outer.flow_indexes_map_fd, entry, &map)?;
-                // The map update above waited for an RCU grace period, so the eBPF program no
-                // longer reads the old hash table.
-                insert_inner_map(&outer.flow_indexes_map_fd, old_entry, &FlowIndex::create_map(1)?)
-            })
+        let left = spawn_background_thread(move || {
+            insert_inner_map(&outer.flow_indexes_map_fd, entry, &map)?;
+            // The map update above waited for an RCU grace period, so the eBPF program no longer reads the old
+            // hash table's keys. Storing any other block under them frees that table.
+            insert_blocks(&outer.flow_indexes_map_fd, old_keys.map(|key| (key, &*map)))
         });
         match left {
             Ok(left) => {
@@ -290,7 +299,10 @@ impl FlowTableState {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::time::Instant;
+
+    use aya::maps::{ArrayOfMaps, Map, MapData};
 
     use super::*;
     use crate::lane::kernel::abi::{FlowTableRecord, Plain};
@@ -334,6 +346,41 @@ mod tests {
         assert!(matches!(table.lock_state().reserve, FlowTableReserve::Allocated(_)));
         table.grow_blocking(&mut table.lock_state()).unwrap();
         assert_eq!(table.lock_state().capacity, sizes.preallocated_flows);
+    }
+
+    /// Returns the size in bytes of every distinct map that a map of maps holds.
+    fn inner_map_sizes(outer: &OwnedFd) -> Vec<u32> {
+        let outer = Map::ArrayOfMaps(MapData::from_fd(outer.try_clone().unwrap()).unwrap());
+        let outer: ArrayOfMaps<MapData, MapData> = outer.try_into().unwrap();
+        let maps = (0..outer.len()).filter_map(|key| outer.get(&key, 0).ok()).map(|map| map.info().unwrap());
+        let sizes: BTreeMap<u32, u32> =
+            maps.map(|map| (map.id(), map.max_entries() * map.value_size())).collect();
+        sizes.into_values().collect()
+    }
+
+    /// An index of 16 MiB in one piece kept the engine from its CPU for 70 ms.
+    #[test]
+    fn table_grows_in_small_blocks_and_frees_its_old_indexes() {
+        let kernel =
+            LoadedEbpfProgram::load(Hook::Xdp, MapCapacities::default()).unwrap_or_else(|e| panic!("{e}"));
+        let table = kernel.maps().flow_table();
+        let flows = (0..5000u16)
+            .map(|port| FlowTableRecord { client_port: port.to_be_bytes(), ..FlowTableRecord::zeroed() });
+        flows.clone().for_each(|flow| table.put_flow(&flow, None).unwrap_or_else(|e| panic!("{e}")));
+        while table.lock_state().capacity < 1 << 20 {
+            table.grow_blocking(&mut table.lock_state()).unwrap();
+        }
+        grow_table_until(table, |table| {
+            matches!(table.lock_state().growth_stage, FlowTableGrowthStage::Idle)
+        });
+
+        let index = inner_map_sizes(&table.bpf_maps_of_maps.flow_indexes_map_fd);
+        let pool = inner_map_sizes(&table.bpf_maps_of_maps.pool_blocks);
+        let largest = index.iter().chain(&pool).max().unwrap();
+        assert!(*largest <= 3 << 19, "a block has {largest} bytes");
+        assert_eq!(index.iter().sum::<u32>(), 32 << 20);
+        assert_eq!(pool.len(), table.lock_state().flow_pool_blocks.len());
+        assert_eq!(flows.filter(|flow| table.remove(Some(&flow.key()), None)).count(), 5000);
     }
 
     /// `grow_blocking` returns before the last growth stage has finished, so a later call must

@@ -3,9 +3,9 @@
 use std::io;
 use std::thread::JoinHandle;
 
+use super::blocks::insert_blocks;
 use super::index::FlowIndex;
-use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps, pool_blocks_for_flow_count};
-use crate::lane::kernel::sys::insert_inner_map;
+use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps};
 
 /// The progress of the flow table's growth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub(crate) struct MemoryForLargerFlowTable {
 
 impl MemoryForLargerFlowTable {
     /// Allocates the memory to grow the flow table to `capacity` flows. The new hash table is
-    /// stored at key `entry` of the BPF map `names`. `present` is the number of blocks of flow
+    /// stored as index `entry` in the BPF map `names`. `present` is the number of blocks of flow
     /// records that already exist.
     pub(crate) fn new(
         outer: &FlowTableOuterBpfMaps,
@@ -74,13 +74,11 @@ impl MemoryForLargerFlowTable {
         present: u32,
         capacity: u32,
     ) -> io::Result<MemoryForLargerFlowTable> {
-        let index = FlowIndex::new(capacity)?;
-        let blocks = FlowPoolBlock::add_to_pool(
-            outer,
-            present,
-            pool_blocks_for_flow_count(capacity).saturating_sub(present),
-        )?;
-        insert_inner_map(&outer.flow_indexes_map_fd, entry, &index.map_fd)?;
+        // Allocate everything first, so that a shortage of memory leaves no block in the maps of maps.
+        let (index, index_maps) = FlowIndex::new(capacity)?;
+        let (blocks, pool_maps) = FlowPoolBlock::allocate(present, capacity)?;
+        insert_blocks(&outer.pool_blocks, (present..).zip(&pool_maps))?;
+        insert_blocks(&outer.flow_indexes_map_fd, FlowIndex::keys(entry, capacity).zip(&index_maps))?;
         Ok(MemoryForLargerFlowTable { flow_index: index, flow_pool_blocks: blocks, capacity })
     }
 }

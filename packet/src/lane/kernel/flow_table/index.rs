@@ -3,58 +3,81 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::lane::kernel::abi::{INDEX_SLOTS_PER_LINE, Line, MAX_FLOW_INDEX_PROBES};
+use crate::lane::kernel::abi::{
+    INDEX_LINES_PER_BLOCK, INDEX_SLOTS_PER_LINE, Line, MAX_FLOW_INDEX_PROBES, Plain,
+};
 use crate::lane::kernel::sys::{self, MappedArray};
 use crate::prefetch::prefetch;
 
+/// The blocks of two indexes alternate in the BPF map `names`.
+const INDEX_COUNT: u32 = 2;
+
 #[derive(Debug)]
 pub(crate) struct FlowIndex {
-    pub(crate) buckets: MappedArray<Line>,
-    pub(crate) map_fd: OwnedFd,
+    blocks: Vec<MappedArray<Line>>,
+    /// A power of two. A small index uses only a part of its block.
+    pub(crate) bucket_count: u32,
+    pub(crate) first_block_fd: Arc<OwnedFd>,
     /// Shifting a hash right by this many bits gives the number of the first bucket to probe.
     pub(crate) hash_shift: u32,
 }
 
+/// Each flow has up to two keys (client and reply tuple), so a bucket holds on average at most four of its seven
+/// possible keys.
+fn bucket_count(flows: u32) -> u32 {
+    (flows / 2).clamp(MAX_FLOW_INDEX_PROBES, 1 << 30).next_power_of_two()
+}
+
+fn create_block() -> io::Result<(MappedArray<Line>, OwnedFd)> {
+    let map: OwnedFd =
+        sys::create_map::<u32, Line>("names", sys::TYPE_ARRAY, INDEX_LINES_PER_BLOCK, sys::FLAG_MMAPABLE)?;
+    Ok((MappedArray::new(map.as_fd(), INDEX_LINES_PER_BLOCK)?, map))
+}
+
 impl FlowIndex {
-    /// Creates a hash table for `flows` flows. Each flow has up to two keys (client and reply
-    /// tuple), so a bucket holds on average at most four of its seven possible keys.
-    pub(crate) fn new(flows: u32) -> io::Result<FlowIndex> {
-        let lines = (flows / 2).clamp(MAX_FLOW_INDEX_PROBES, 1 << 30).next_power_of_two();
-        let map = FlowIndex::create_map(lines)?;
-        Ok(FlowIndex {
-            buckets: MappedArray::new(map.as_fd(), lines)?,
-            map_fd: map,
-            hash_shift: 32 - lines.trailing_zeros(),
-        })
+    /// Returns the number of keys that the BPF map `names` needs for two indexes of `flows` flows.
+    pub(crate) fn key_count(flows: u32) -> u32 {
+        INDEX_COUNT * bucket_count(flows).div_ceil(INDEX_LINES_PER_BLOCK)
+    }
+
+    /// Returns the keys of the blocks of an index for `flows` flows. `entry` is 0 or 1, and is the first key.
+    pub(crate) fn keys(entry: u32, flows: u32) -> impl Iterator<Item = u32> {
+        (entry..FlowIndex::key_count(flows)).step_by(INDEX_COUNT as usize)
+    }
+
+    /// Creates a hash table for `flows` flows, and returns it and the BPF maps of its blocks.
+    pub(crate) fn new(flows: u32) -> io::Result<(FlowIndex, Vec<OwnedFd>)> {
+        let bucket_count: u32 = bucket_count(flows);
+        let block_count: u32 = bucket_count.div_ceil(INDEX_LINES_PER_BLOCK);
+        let (blocks, maps): (Vec<MappedArray<Line>>, Vec<OwnedFd>) =
+            (0..block_count).map(|_| create_block()).collect::<io::Result<_>>()?;
+        let first_block_fd: Arc<OwnedFd> = Arc::new(maps[0].try_clone()?);
+        let hash_shift: u32 = 32 - bucket_count.trailing_zeros();
+        Ok((FlowIndex { blocks, bucket_count, first_block_fd, hash_shift }, maps))
     }
 
     /// Returns a second handle to the same flow hash table.
     #[cfg(test)]
     pub(crate) fn clone_hash_table_handle(other: &FlowIndex) -> FlowIndex {
-        let map = other.map_fd.try_clone().unwrap();
         FlowIndex {
-            buckets: MappedArray::new(map.as_fd(), other.buckets.len()).unwrap(),
-            map_fd: map,
-            hash_shift: other.hash_shift,
+            blocks: other.blocks.iter().map(|block| block.view(0, block.len())).collect(),
+            first_block_fd: Arc::clone(&other.first_block_fd),
+            ..*other
         }
     }
 
-    pub(crate) fn create_map(lines: u32) -> io::Result<OwnedFd> {
-        sys::create_map::<u32, Line>(
-            "names",
-            sys::TYPE_ARRAY,
-            lines,
-            sys::FLAG_MMAPABLE | sys::FLAG_INNER_MAP,
-        )
+    fn block_of(&self, bucket: u32) -> Option<&MappedArray<Line>> {
+        self.blocks.get((bucket / INDEX_LINES_PER_BLOCK) as usize)
     }
 
     /// Returns the words of a hash table bucket: the number of keys that overflowed into later
     /// buckets, followed by the bucket's elements.
     fn bucket_atomic_words(&self, hash: u32, probe: u32) -> &[AtomicU64] {
-        let at = (hash >> self.hash_shift).wrapping_add(probe) & (self.buckets.len() - 1);
-        self.buckets.entry_words(at).unwrap_or(&[])
+        let at = (hash >> self.hash_shift).wrapping_add(probe) & (self.bucket_count - 1);
+        self.block_of(at).and_then(|block| block.entry_words(at % INDEX_LINES_PER_BLOCK)).unwrap_or(&[])
     }
 
     /// Returns the index of a flow record that has a tuple with this hash and that `is_wanted` accepts.
@@ -118,7 +141,18 @@ impl FlowIndex {
     }
 
     pub(crate) fn bucket_slots(&self, line: u32) -> [u64; INDEX_SLOTS_PER_LINE] {
-        self.buckets.read(line).map_or([0; INDEX_SLOTS_PER_LINE], |line| line.slots)
+        let bucket: Option<Line> =
+            self.block_of(line).and_then(|block| block.read(line % INDEX_LINES_PER_BLOCK));
+        bucket.map_or([0; INDEX_SLOTS_PER_LINE], |bucket| bucket.slots)
+    }
+
+    /// Removes all keys. The eBPF program must not be inserting any.
+    pub(crate) fn clear(&self) {
+        for block in &self.blocks {
+            for line in 0..self.bucket_count.min(INDEX_LINES_PER_BLOCK) {
+                block.write(line, &Line::zeroed());
+            }
+        }
     }
 }
 

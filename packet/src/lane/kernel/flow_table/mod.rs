@@ -5,6 +5,7 @@
 //! ([`crate::flow::FlowEntry`]), and the flow cache has entries too.
 
 pub(super) mod background;
+mod blocks;
 mod by_tuple;
 mod cache_entries;
 pub(crate) mod cache_size;
@@ -16,7 +17,7 @@ pub(crate) mod flow_events;
 mod grants;
 mod growth;
 pub(crate) mod growth_stage;
-mod index;
+pub(crate) mod index;
 pub(crate) mod pool;
 pub(crate) mod returning_clients;
 mod shared_records;

@@ -8,7 +8,7 @@ use crate::lane::kernel::abi::{
     CACHE_LINES_PER_BLOCK, FLOWS_PER_BLOCK, FlowTableRecord, MAX_RESERVED_RECORDS_PER_CPU,
     ORIGIN_LINES_PER_BLOCK, OriginLine, ShortcutLine,
 };
-use crate::lane::kernel::sys::{self, MappedArray, insert_inner_maps};
+use crate::lane::kernel::sys::{self, MappedArray};
 
 /// Returns the number of memory blocks needed for `flows` flows. The result includes spare flow
 /// records. At any time, some records are waiting for an RCU grace period, and others are reserved
@@ -35,11 +35,11 @@ pub(crate) struct FlowPoolBlock {
     pub(crate) records: MappedArray<FlowTableRecord>,
     pub(crate) flow_cache_lines: MappedArray<ShortcutLine>,
     pub(crate) origin_lines: MappedArray<OriginLine>,
-    pub(crate) map_fd: OwnedFd,
 }
 
 impl FlowPoolBlock {
-    fn new() -> io::Result<FlowPoolBlock> {
+    /// Returns a new block and its BPF map.
+    fn new() -> io::Result<(FlowPoolBlock, OwnedFd)> {
         const FLOW_CACHE_OFFSET: usize = FLOWS_PER_BLOCK as usize * size_of::<FlowTableRecord>();
         const { assert!(size_of::<ShortcutLine>() == size_of::<FlowTableRecord>()) };
         const ORIGINS_OFFSET: usize =
@@ -47,24 +47,17 @@ impl FlowPoolBlock {
         let records = FLOWS_PER_BLOCK + CACHE_LINES_PER_BLOCK + ORIGIN_LINES_PER_BLOCK;
         let map =
             sys::create_map::<u32, FlowTableRecord>("pool", sys::TYPE_ARRAY, records, sys::FLAG_MMAPABLE)?;
-        Ok(FlowPoolBlock {
-            records: MappedArray::new(map.as_fd(), FLOWS_PER_BLOCK)?,
-            flow_cache_lines: MappedArray::at_offset(map.as_fd(), FLOW_CACHE_OFFSET, CACHE_LINES_PER_BLOCK)?,
-            origin_lines: MappedArray::at_offset(map.as_fd(), ORIGINS_OFFSET, ORIGIN_LINES_PER_BLOCK)?,
-            map_fd: map,
-        })
+        let whole: MappedArray<FlowTableRecord> = MappedArray::new(map.as_fd(), records)?;
+        let block: FlowPoolBlock = FlowPoolBlock {
+            records: whole.view(0, FLOWS_PER_BLOCK),
+            flow_cache_lines: whole.view(FLOW_CACHE_OFFSET, CACHE_LINES_PER_BLOCK),
+            origin_lines: whole.view(ORIGINS_OFFSET, ORIGIN_LINES_PER_BLOCK),
+        };
+        Ok((block, map))
     }
 
-    /// Allocates `more` memory blocks for flow records, and appends them to the `present` blocks in
-    /// the map of maps.
-    pub(crate) fn add_to_pool(
-        outer: &FlowTableOuterBpfMaps,
-        present: u32,
-        more: u32,
-    ) -> io::Result<Vec<FlowPoolBlock>> {
-        let blocks = (0..more).map(|_| FlowPoolBlock::new()).collect::<io::Result<Vec<FlowPoolBlock>>>()?;
-        let maps: Vec<&OwnedFd> = blocks.iter().map(|block| &block.map_fd).collect();
-        insert_inner_maps(&outer.pool_blocks, present, &maps)?;
-        Ok(blocks)
+    /// Allocates the blocks that `flows` flows need beyond the `present` ones, and returns them and their BPF maps.
+    pub(crate) fn allocate(present: u32, flows: u32) -> io::Result<(Vec<FlowPoolBlock>, Vec<OwnedFd>)> {
+        (present..pool_blocks_for_flow_count(flows)).map(|_| FlowPoolBlock::new()).collect()
     }
 }

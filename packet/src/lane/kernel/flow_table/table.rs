@@ -32,11 +32,12 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use super::blocks::insert_blocks;
 use super::cache_size::FlowCacheSize;
 use super::deferred_free::DeferredFreeList;
 use super::growth_stage::{FlowTableGrowthStage, FlowTableReserve};
 use super::index::{FlowIndex, encode_hash_and_flow_record};
-use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps, pool_blocks_for_flow_count};
+use super::pool::{FlowPoolBlock, FlowTableOuterBpfMaps};
 use crate::flow::{BackendKey, Publication, State};
 use crate::lane::kernel::abi::{
     self, ABANDONED_RECORD, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowKey, FlowTableRecord, NOBODY,
@@ -44,7 +45,7 @@ use crate::lane::kernel::abi::{
 };
 use crate::lane::kernel::cpu_memory::CpuMemory;
 use crate::lane::kernel::program::sizes::MapCapacities;
-use crate::lane::kernel::sys::{MappedArray, insert_inner_map};
+use crate::lane::kernel::sys::MappedArray;
 use crate::lock::lock;
 use crate::prefetch::prefetch;
 use crate::time::BootTime;
@@ -76,7 +77,7 @@ pub(crate) struct FlowTable {
 pub(crate) struct FlowTableState {
     pub(crate) flow_pool_blocks: Vec<FlowPoolBlock>,
     pub(crate) index: FlowIndex,
-    /// The key of the active flow hash table in the BPF map `names`.
+    /// The key of the active flow hash table's first block in the BPF map `names`.
     pub(crate) active_index_map_key: u32,
     /// The current capacity in flows.
     pub(crate) capacity: u32,
@@ -295,19 +296,20 @@ impl FlowTable {
         let most = sizes.max_flows.max(1);
         let capacity = sizes.initial_flows.clamp(1, most);
         let outer = FlowTableOuterBpfMaps { pool_blocks: pool, flow_indexes_map_fd: names };
-        let blocks = FlowPoolBlock::add_to_pool(&outer, 0, pool_blocks_for_flow_count(capacity))?;
-        let index = FlowIndex::new(capacity)?;
-        insert_inner_map(&outer.flow_indexes_map_fd, 0, &index.map_fd)?;
+        let (blocks, pool_maps) = FlowPoolBlock::allocate(0, capacity)?;
+        insert_blocks(&outer.pool_blocks, (0..).zip(&pool_maps))?;
+        let (index, index_maps) = FlowIndex::new(capacity)?;
+        insert_blocks(&outer.flow_indexes_map_fd, FlowIndex::keys(0, capacity).zip(&index_maps))?;
         let spare = sizes.preallocated_flows.min(most);
         let reserve =
             if spare > capacity { FlowTableReserve::Planned(spare) } else { FlowTableReserve::None };
         // Each table gets its own random hash keys.
         let secrets = std::array::from_fn(|_| RandomState::new().hash_one(BootTime::now().0));
         let outer = Arc::new(outer);
-        let first = blocks
+        let first = pool_maps
             .first()
             .ok_or_else(|| io::Error::other("no memory was allocated for the eBPF flow table"))?;
-        let deferred = DeferredFreeList::new(Arc::clone(&outer), first.map_fd.try_clone()?);
+        let deferred = DeferredFreeList::new(Arc::clone(&outer), first.try_clone()?);
         let seen = (0..tally.len()).map(|_| PerCpuFlowReservationCounts::default()).collect();
         let table = FlowTable {
             bpf_maps_of_maps: outer,

@@ -18,6 +18,7 @@ use super::sizes::{
 use crate::lane::kernel::error::{EbpfError, format_error_chain, summarize_verifier_rejection};
 use crate::lane::kernel::flow_table::event_rings::EventRings;
 use crate::lane::kernel::flow_table::flow_events::FlowEventConsumer;
+use crate::lane::kernel::flow_table::index::FlowIndex;
 use crate::lane::kernel::flow_table::pool::pool_blocks_for_flow_count;
 use crate::lane::kernel::maps::{BpfMaps, open_map};
 use crate::lane::kernel::sys::{self, TestRunResult};
@@ -74,6 +75,7 @@ impl LoadedEbpfProgram {
             .map_max_entries("trees", MAX_NETWORK_TREE_MEMORY_BLOCKS)
             .map_max_entries("places", MAX_VIP_TABLE_MEMORY_BLOCKS)
             .map_max_entries("pool", pool_blocks_for_flow_count(sizes.max_flows))
+            .map_max_entries("names", FlowIndex::key_count(sizes.max_flows))
             .map_max_entries("cpus", cpus)
             .map_max_entries("more_traffic", cpus)
             .map_max_entries("cpu_flows", cpus)
