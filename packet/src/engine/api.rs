@@ -475,6 +475,11 @@ impl Engine {
         self.pipeline.flows.schedules_urgent_flows(now)
     }
 
+    /// Lets the eBPF program schedule those flows for the next second, because the engine has fallen behind.
+    pub(crate) fn leave_scheduling_to_kernel(&mut self, now: BootTime) {
+        self.pipeline.flows.leave_scheduling_to_kernel(now);
+    }
+
     /// Returns how many more flows the eBPF program may create. A new flow counts against this
     /// quota only once it has been reported through [`Engine::apply_flow_event`].
     pub fn remaining_new_flow_quota(&mut self, now: BootTime) -> u64 {

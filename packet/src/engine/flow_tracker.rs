@@ -36,7 +36,7 @@ use crate::time::BootTime;
 pub(crate) const UNCONFIRMED_FLOW_SYNCS_PER_SECOND: u32 = 10_000;
 
 /// The eBPF program schedules the flows that need synchronisation for this long after their rate has last exceeded
-/// [`UNCONFIRMED_FLOW_SYNCS_PER_SECOND`].
+/// [`UNCONFIRMED_FLOW_SYNCS_PER_SECOND`], or what the engine can handle.
 const KERNEL_SCHEDULING_DURATION: Duration = Duration::from_secs(1);
 
 /// A new flow frees more than one SNAT port in a shortage, so that a backlog shrinks.
@@ -118,11 +118,16 @@ impl FlowTracker {
     /// share is always permitted, so that a flood on another service does not lock it out.
     pub(super) fn count_new_flow(&mut self, service: u32, now: BootTime) -> bool {
         let state = self.service_and_backend_states.service_mut(service);
-        if state.may_deviate_from_maglev && !self.urgent_flow_meter.try_take(now) {
-            self.has_many_urgent_flows_until = now.plus(KERNEL_SCHEDULING_DURATION);
-        }
         let is_within_share = state.new_flow_share.try_take(now);
+        if state.may_deviate_from_maglev && !self.urgent_flow_meter.try_take(now) {
+            self.leave_scheduling_to_kernel(now);
+        }
         self.new_flow_limiter.try_take(now) || is_within_share
+    }
+
+    /// See [`Engine::leave_scheduling_to_kernel`](super::Engine::leave_scheduling_to_kernel).
+    pub(super) fn leave_scheduling_to_kernel(&mut self, now: BootTime) {
+        self.has_many_urgent_flows_until = now.plus(KERNEL_SCHEDULING_DURATION);
     }
 
     /// See [`Engine::schedules_urgent_flows`](super::Engine::schedules_urgent_flows).

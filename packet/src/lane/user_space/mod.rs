@@ -45,6 +45,7 @@ mod neighbour_queue;
 pub(crate) mod next_hops;
 mod offload;
 mod punt_rounds;
+mod queue_delay;
 pub(crate) mod ring;
 mod ring_growth;
 mod run;

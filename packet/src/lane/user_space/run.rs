@@ -30,6 +30,7 @@ use super::kernel_datapath::EbpfFastPath;
 use super::membership::MulticastMemberships;
 use super::neighbour_queue::{NeighbourQueue, QueuedFrame};
 use super::next_hops::NextHopResolver;
+use super::queue_delay::QueueDelay;
 use super::ring::{RingSlot, SlotSize};
 use super::ring_growth::{self, RingGrowth};
 use super::socket::{PacketSocket, SocketInterface};
@@ -107,6 +108,7 @@ pub struct EngineThread {
     pub(super) held_replies: HeldReplies,
     pub(super) early_fragments: EarlyFragments,
     pub(super) event_backlog: EventBacklog,
+    pub(super) queue_delay: QueueDelay,
     /// The buffer for the slots of one batch.
     pub(super) received_slots: Vec<RingSlot>,
     /// The position in the flow table while its half-open flows are being sent to other nodes.
@@ -159,7 +161,7 @@ impl EngineThread {
             }
             frames += self.receive_from_host();
             self.release_early_fragments();
-            self.begin_punt_round();
+            self.begin_punt_round(now);
             busy_iterations =
                 if frames == 0 { 0 } else { (busy_iterations + 1) % MAX_ITERATIONS_BEFORE_FAST_PATH };
             if busy_iterations == 0 {

@@ -6,7 +6,7 @@ use std::mem::offset_of;
 use std::net::Ipv4Addr;
 use std::os::fd::BorrowedFd;
 use std::process::Command;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -45,6 +45,10 @@ type Request = (Vec<FlowEvent>, Vec<Vec<u8>>);
 struct Flood {
     applied: AtomicUsize,
     request: Mutex<Option<Request>>,
+    /// The time for which the engine thread stands still after a request.
+    pause: Duration,
+    does_engine_schedule: AtomicBool,
+    has_kernel_scheduled: AtomicBool,
     /// The frames that the engine has sent, each with the number of events since the request.
     sent: Mutex<Vec<(usize, Vec<u8>)>>,
 }
@@ -96,6 +100,13 @@ impl EbpfFastPath for FloodingCpus {
             self.write(0, events.into_iter(), BACKLOG_PER_CPU);
             frames.iter().for_each(|frame| self.device.file.write_all(frame).unwrap());
             self.flood.applied.store(0, Ordering::SeqCst);
+            std::thread::sleep(self.flood.pause);
+        }
+        let does_engine_schedule = engine.schedules_urgent_flows(now);
+        if self.flood.does_engine_schedule.swap(does_engine_schedule, Ordering::SeqCst)
+            && !does_engine_schedule
+        {
+            self.flood.has_kernel_scheduled.store(true, Ordering::SeqCst);
         }
         let applied = self.events.apply_events_to_engine(engine, most, now);
         self.flood.applied.fetch_add(applied, Ordering::SeqCst);
@@ -243,4 +254,27 @@ fn events_of_64_cpus_delay_arp_by_one_iteration_and_a_flow_by_one_backlog() {
     let mut updates = Vec::new();
     path.flow_sync().unwrap().updates().take_updates(9, &mut updates);
     assert!(matches!(updates[..], [FlowUpdate::Tracked(_)]), "{updates:?}");
+}
+
+#[test]
+fn engine_that_falls_behind_leaves_the_scheduling_to_the_kernel_for_a_while() {
+    let flood = Arc::new(Flood { pause: Duration::from_millis(50), ..Flood::default() });
+    let path =
+        std::thread::scope(|scope| scope.spawn(|| start_flooded_data_path(flood.clone())).join().unwrap());
+    path.flow_sync().unwrap().updates().set_has_receivers(true);
+    let is_set = |flag: &AtomicBool| flag.load(Ordering::SeqCst).then_some(());
+    let queue_frames_during_a_pause = |count: usize| {
+        let frames = vec![client_request(Protocol::Tcp, false).build(); count];
+        *flood.request.lock().unwrap() = Some((Vec::new(), frames));
+        wait_for("the request", || flood.request.lock().unwrap().is_none().then_some(()));
+        wait_for("the frames", || (flood.applied.load(Ordering::SeqCst) > 3 * BACKLOG).then_some(()));
+    };
+    wait_for("the engine to schedule", || is_set(&flood.does_engine_schedule));
+
+    queue_frames_during_a_pause(100);
+    assert_eq!(is_set(&flood.has_kernel_scheduled), None, "a short queue is no reason");
+
+    queue_frames_during_a_pause(400);
+    wait_for("the kernel to schedule", || is_set(&flood.has_kernel_scheduled));
+    wait_for("the engine to schedule again", || is_set(&flood.does_engine_schedule));
 }
