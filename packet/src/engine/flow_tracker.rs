@@ -36,7 +36,7 @@ use crate::time::BootTime;
 pub(crate) const UNCONFIRMED_FLOW_SYNCS_PER_SECOND: u32 = 10_000;
 
 /// The eBPF program schedules the flows that need synchronisation for this long after their rate has last exceeded
-/// [`UNCONFIRMED_FLOW_SYNCS_PER_SECOND`], or what the engine can handle.
+/// [`UNCONFIRMED_FLOW_SYNCS_PER_SECOND`], or after the engine has fallen behind.
 const KERNEL_SCHEDULING_DURATION: Duration = Duration::from_secs(1);
 
 /// A new flow frees more than one SNAT port in a shortage, so that a backlog shrinks.
@@ -66,7 +66,7 @@ pub(crate) struct FlowTracker {
     unconfirmed_flow_sync_limiter: TokenBucket,
     /// Measures the rate of new flows whose backend other nodes cannot derive.
     urgent_flow_meter: TokenBucket,
-    has_many_urgent_flows_until: BootTime,
+    kernel_schedules_until: BootTime,
     /// The number of half-open flows (no backend response yet) in the shared SNAT port range. Both
     /// the engine and the eBPF program allocate from that range. An evicted flow stays in this
     /// count until it would have timed out (see `evicted_half_open_counts`).
@@ -92,7 +92,7 @@ impl FlowTracker {
             new_flow_limiter: TokenBucket::new(config.new_flows_per_second),
             unconfirmed_flow_sync_limiter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
             urgent_flow_meter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
-            has_many_urgent_flows_until: BootTime(0),
+            kernel_schedules_until: BootTime(0),
             half_open_count: 0,
             evicted_half_open_counts: EvictedHalfOpenCounts::default(),
         }
@@ -127,12 +127,12 @@ impl FlowTracker {
 
     /// See [`Engine::leave_scheduling_to_kernel`](super::Engine::leave_scheduling_to_kernel).
     pub(super) fn leave_scheduling_to_kernel(&mut self, now: BootTime) {
-        self.has_many_urgent_flows_until = now.plus(KERNEL_SCHEDULING_DURATION);
+        self.kernel_schedules_until = now.plus(KERNEL_SCHEDULING_DURATION);
     }
 
     /// See [`Engine::schedules_urgent_flows`](super::Engine::schedules_urgent_flows).
     pub(super) fn schedules_urgent_flows(&self, now: BootTime) -> bool {
-        now >= self.has_many_urgent_flows_until
+        now >= self.kernel_schedules_until
             && self.outbox.as_ref().is_some_and(|outbox| outbox.has_receivers())
     }
 

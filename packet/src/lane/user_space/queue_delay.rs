@@ -1,7 +1,7 @@
 //! Detects that the engine cannot keep up with its queue, for example under a CPU quota.
 //!
-//! The engine measures the rate of new connections by those that it handles. A slow engine would therefore never see
-//! the rate at which it leaves the scheduling to the eBPF program, which needs far less of its time.
+//! Above a certain rate of new connections, the eBPF program schedules them, which saves the engine much time. The
+//! engine counts only the connections that it has processed, so a slow engine would notice that rate too late.
 
 use std::time::Duration;
 

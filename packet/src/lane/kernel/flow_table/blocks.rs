@@ -2,7 +2,7 @@
 //!
 //! The kernel clears a BPF array when it creates it, and some kernels let no other thread use the CPU meanwhile.
 //! That takes over 4 ms for each MiB if a hypervisor must first supply the memory. After 10 ms the eBPF program
-//! takes the engine for stalled (`packet/bpf/schedule.h`), so the pool and the index consist of small blocks.
+//! treats the engine as stalled (`packet/bpf/schedule.h`), so the pool and the index consist of small blocks.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -45,7 +45,7 @@ type Request = (Vec<FlowEvent>, Vec<Vec<u8>>);
 struct Flood {
     applied: AtomicUsize,
     request: Mutex<Option<Request>>,
-    /// The time for which the engine thread stands still after a request.
+    /// How long the engine thread is paused after a request, as under a CPU quota.
     pause: Duration,
     does_engine_schedule: AtomicBool,
     has_kernel_scheduled: AtomicBool,
