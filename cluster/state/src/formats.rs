@@ -14,11 +14,11 @@
 //! under a relaxed rule needs it too ([`super::relaxed_rules`]). To start a new format, add the lists for
 //! the current one and increment [`NEWEST_REPLICATION_FORMAT`].
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::LazyLock;
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 /// The newest replication format that this release can read.
 pub const NEWEST_REPLICATION_FORMAT: u8 = 13;
@@ -48,7 +48,7 @@ pub enum DecodeError {
 
 /// The JSON key paths that one version of the replication format allows. Each path maps to its
 /// allowed enum values.
-struct AllowedJsonKeys(BTreeMap<&'static str, &'static str>);
+struct AllowedJsonKeys(HashMap<&'static str, &'static str>);
 
 /// The allowed JSON keys and enum values for each older version of the replication format. The
 /// versions start at [`FIRST_REPLICATION_FORMAT`] and exclude [`NEWEST_REPLICATION_FORMAT`].
@@ -113,10 +113,12 @@ impl AllowedJsonKeys {
             checks_keywords,
             known_keys: self,
             current_json_path: String::new(),
+            keywords: "",
+            is_inside_unknown_key: false,
             first_unknown_path: None,
         };
         let mut reader = serde_json::Deserializer::from_slice(json);
-        // This process has just serialised the JSON, so parsing cannot fail.
+        // This process has just serialised the JSON, so an error only means that the search has ended early.
         let _ = ValueVisitor(&mut search).deserialize(&mut reader);
         search.first_unknown_path
     }
@@ -125,7 +127,7 @@ impl AllowedJsonKeys {
 impl JsonKeysByFormatVersion {
     /// Returns the lowest replication format from `least` on that can express `json`.
     pub(super) fn required_format(&self, json: &[u8], least: u8) -> u8 {
-        // The search reads the JSON once for each format, which takes long if it has large address lists.
+        // The search takes long if the JSON has large address lists.
         if least == NEWEST_REPLICATION_FORMAT {
             return least;
         }
@@ -174,6 +176,9 @@ struct UnknownJsonKeyFinder<'k> {
     known_keys: &'k AllowedJsonKeys,
     checks_keywords: bool,
     current_json_path: String,
+    /// The enum values that the current path allows, or an empty string if it allows any text.
+    keywords: &'static str,
+    is_inside_unknown_key: bool,
     first_unknown_path: Option<String>,
 }
 
@@ -182,9 +187,24 @@ impl UnknownJsonKeyFinder<'_> {
         self.first_unknown_path.get_or_insert(place);
     }
 
+    /// Returns the enum values of the current path, or `None` if the path is unknown.
+    fn look_up_current_path(&self) -> Option<&'static str> {
+        self.known_keys.0.get(self.current_json_path.as_str()).copied()
+    }
+
     /// Returns whether the keys of the current object are names that users have chosen.
-    fn is_at_map_by_name(&self) -> bool {
-        self.known_keys.0.contains_key(format!("{}.{ANY_NAME}", self.current_json_path).as_str())
+    fn is_at_map_by_name(&mut self) -> bool {
+        let len: usize = self.current_json_path.len();
+        self.current_json_path.extend([".", ANY_NAME]);
+        let is_known: bool = self.look_up_current_path().is_some();
+        self.current_json_path.truncate(len);
+        is_known
+    }
+
+    /// Returns whether the rest of the JSON cannot change the result. Data that needs a recent format is
+    /// searched once for each older one, so these searches must not read all of it.
+    fn has_final_result(&self) -> bool {
+        self.first_unknown_path.is_some() && !self.is_inside_unknown_key
     }
 }
 
@@ -228,8 +248,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     }
 
     fn visit_str<E>(self, value: &str) -> Result<bool, E> {
-        let UnknownJsonKeyFinder { known_keys: known, current_json_path: path, .. } = &*self.0;
-        let words = known.0.get(path.as_str()).copied().unwrap_or_default();
+        let UnknownJsonKeyFinder { keywords: words, current_json_path: path, .. } = &*self.0;
         let is_unknown = !words.is_empty() && !words.split(' ').any(|w| w == value);
         // A `Change` variant without fields is serialised as a plain string. Older replication
         // formats have no such variant, so they never support a string in the `change` field.
@@ -243,8 +262,12 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<bool, A::Error> {
         let len = self.0.current_json_path.len();
         self.0.current_json_path.push_str("[]");
+        let keywords: &str = self.0.look_up_current_path().unwrap_or_default();
+        self.0.keywords = keywords;
         let mut any = false;
         while list.next_element_seed(ValueVisitor(&mut *self.0))?.is_some() {
+            // An element that is a list or an object has replaced the keywords.
+            self.0.keywords = keywords;
             any = true;
         }
         self.0.current_json_path.truncate(len);
@@ -254,6 +277,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
         let len = self.0.current_json_path.len();
         let has_names_as_keys = self.0.is_at_map_by_name();
+        let is_inside_unknown_key: bool = self.0.is_inside_unknown_key;
         let mut any = false;
         while let Some(key) = map.next_key::<String>()? {
             self.0.current_json_path.push('.');
@@ -263,12 +287,19 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
                 self.0.current_json_path.truncate(len);
                 continue;
             }
-            let is_known = self.0.known_keys.0.contains_key(self.0.current_json_path.as_str());
+            let keywords: Option<&str> = self.0.look_up_current_path();
+            let is_known: bool = keywords.is_some();
+            self.0.keywords = keywords.unwrap_or_default();
+            self.0.is_inside_unknown_key = is_inside_unknown_key || !is_known;
             // For an unknown key, report the key itself and not a path inside its value.
             let before = self.0.first_unknown_path.is_some();
             let is_significant = map.next_value_seed(ValueVisitor(&mut *self.0))?;
             if !is_known && (is_significant || key == KEY_THAT_IS_ON_BY_DEFAULT) && !before {
                 self.0.first_unknown_path = Some(self.0.current_json_path.clone());
+            }
+            self.0.is_inside_unknown_key = is_inside_unknown_key;
+            if self.0.has_final_result() {
+                return Err(A::Error::custom("the search has found an unknown key"));
             }
             any |= is_significant || is_known;
             self.0.current_json_path.truncate(len);
