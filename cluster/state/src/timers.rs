@@ -22,6 +22,11 @@ use crate::time::Instant;
 /// How long the leader waits for an expired timer's change to be applied before it proposes the
 /// change again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// From this number of simultaneous slow starts, their steps are due at multiples of
+/// [`SLOW_START_BATCH_NANOS`]. Each step makes every node copy the service and rebuild its tables, and
+/// steps that are committed together share that work.
+const MIN_BATCHED_SLOW_STARTS: usize = 64;
+const SLOW_START_BATCH_NANOS: u64 = 500_000_000;
 
 /// Identifies a timer. It includes the log index that started the timer, so a restarted timer has a
 /// new key.
@@ -82,6 +87,8 @@ impl Timers {
         let current = self.active_timers(state);
         let keys: BTreeSet<TimerKey> = current.iter().map(|run| run.key).collect();
         self.running_timers.retain(|key, _| keys.contains(key));
+        let is_slow_start = |key: &TimerKey| matches!(key, TimerKey::SlowStart(..));
+        let slow_starts: usize = keys.iter().filter(|key| is_slow_start(key)).count();
         let mut due = TimerPollResult::default();
         for TimerSpec {
             key,
@@ -93,10 +100,12 @@ impl Timers {
         {
             let run = self.running_timers.entry(key).or_insert_with(|| {
                 let passed_ms = restored_wall_ms.map_or(0, |wall_ms| wall_ms.saturating_sub(since_ms));
-                TimerState {
-                    due_at: now.saturating_add(Duration::from_millis(timer_ms.saturating_sub(passed_ms))),
-                    change_proposed_at: None,
+                let time_left: Duration = Duration::from_millis(timer_ms.saturating_sub(passed_ms));
+                let mut due_at: Instant = now.saturating_add(time_left);
+                if is_slow_start(&key) && slow_starts >= MIN_BATCHED_SLOW_STARTS {
+                    due_at = Instant(due_at.0.next_multiple_of(SLOW_START_BATCH_NANOS));
                 }
+                TimerState { due_at, change_proposed_at: None }
             });
             if blocked {
                 continue;

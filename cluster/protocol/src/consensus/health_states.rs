@@ -22,13 +22,16 @@ const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// thousand.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// The interval between proposals while many new backends get their first health state. Every
+/// The interval between proposals while many backends come up or get their first health state. Every
 /// command costs CPU time on each node, whatever its size.
 const BULK_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of first results from which [`BULK_BATCH_INTERVAL`] applies. It is more than a
 /// heartbeat holds, so only the leader's own results wait. Those of other nodes would be replaced by
 /// the next heartbeat.
 const MIN_BULK_RESULTS: usize = 48;
+/// [`BULK_BATCH_INTERVAL`] also applies to the leader's own passed checks while this many backends are not up.
+/// A busy machine delivers those results one by one, and a command for each would slow the checks further.
+const MIN_BULK_BACKENDS: usize = 1024;
 /// The first replication format that has [`HealthUpdate::busy`].
 const BUSY_BACKENDS_FORMAT: u8 = 8;
 
@@ -43,7 +46,7 @@ pub(super) struct HealthStateTracker {
     pending_proposals: BTreeMap<BackendId, PendingProposal>,
     /// Log index and time of the newest proposal.
     last_proposal: Option<(u64, Instant)>,
-    /// The time of the newest proposal that was part of a bulk of first results.
+    /// The time of the newest proposal that was part of a bulk of results.
     last_bulk_proposal_at: Option<Instant>,
     initial_health_batcher: InitialHealthBatcher,
 }
@@ -138,23 +141,23 @@ impl HealthStateTracker {
 
     /// Returns the health states that the leader should propose at log index `index`. They are
     /// based on the balancers' health check results from [`collect_check_results`]. The group's
-    /// owner is the preferred source, and any live balancer is the fallback.
+    /// owner is the preferred source, and any live balancer is the fallback. `me` is the leader.
     pub(super) fn states_to_propose(
         &mut self,
         state: &State,
         seen: &[(NodeId, Vec<HealthObservation>)],
+        me: NodeId,
         index: u64,
         now: Instant,
     ) -> Vec<HealthUpdate> {
-        let is_bulk = self.has_bulk_of_first_results(state, seen);
-        let seen = select_health_results_to_replicate(state, &self.applied_states, seen);
-        let held = self.initial_health_batcher.backends_with_delayed_health_state(state, &seen, now);
+        let selected = select_health_results_to_replicate(state, &self.applied_states, seen);
+        let held = self.initial_health_batcher.backends_with_delayed_health_state(state, &selected, now);
         let waits = |id: &BackendId, health| {
             self.pending_proposals
                 .get(id)
                 .is_some_and(|p| p.health == health && p.is_pending(state.index, now))
         };
-        let due = seen.into_iter().filter(|(id, o)| !held.contains(id) && !waits(id, o.state()));
+        let due = selected.into_iter().filter(|(id, o)| !held.contains(id) && !waits(id, o.state()));
         let due: Vec<HealthUpdate> = due
             .take(MAX_HEALTH_UPDATES_PER_COMMAND)
             .map(|(backend, o)| HealthUpdate {
@@ -166,6 +169,8 @@ impl HealthStateTracker {
             .collect();
         if !due.is_empty() {
             self.last_proposal = Some((index, now));
+            let is_bulk: bool =
+                self.has_bulk_of_first_results(state, seen) || self.brings_up_few_of_many(&due, seen, me);
             // After a full command, more results are already waiting.
             self.last_bulk_proposal_at =
                 (is_bulk && due.len() < MAX_HEALTH_UPDATES_PER_COMMAND).then_some(now);
@@ -189,6 +194,20 @@ impl HealthStateTracker {
             });
             first_results.nth(MIN_BULK_RESULTS - 1).is_some()
         })
+    }
+
+    /// Returns whether `due` has a passed check of the leader `me` while many backends are not up.
+    fn brings_up_few_of_many(
+        &self,
+        due: &[HealthUpdate],
+        seen: &[(NodeId, Vec<HealthObservation>)],
+        me: NodeId,
+    ) -> bool {
+        let is_due = |backend: BackendId| due.binary_search_by_key(&backend, |update| update.backend).is_ok();
+        let mut own_results = seen.iter().filter(|(node, _)| *node == me).flat_map(|(_, results)| results);
+        let mut not_up = self.applied_states.values().filter(|(_, applied)| applied.health != Health::Up);
+        own_results.any(|o| o.health == Health::Up && is_due(o.backend))
+            && not_up.nth(MIN_BULK_BACKENDS - 1).is_some()
     }
 
     /// Forgets the pending proposals, because they failed or may be overwritten in the log.
@@ -266,4 +285,38 @@ fn select_health_results_to_replicate<'a>(
         }
     }
     select_observations
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEADER: NodeId = NodeId(1);
+
+    /// Proposes one result of `node` for the first of `count` backends, which have no health state yet.
+    /// Returns the milliseconds for which the next proposal waits.
+    fn wait_after_result(count: u32, node: NodeId, health: Health) -> Option<u64> {
+        let mut tracker = HealthStateTracker::default();
+        tracker
+            .applied_states
+            .extend((0..count).map(|n| (BackendId(n), (GroupId(1), Health::Unknown.into()))));
+        let result = HealthObservation { backend: BackendId(0), health, busy: false, reason: String::new() };
+        let proposed =
+            tracker.states_to_propose(&State::default(), &[(node, vec![result])], LEADER, 1, Instant(0));
+        assert_eq!(proposed.len(), 1);
+        (0..1000).find(|ms| !tracker.should_delay_health_proposals(1, Instant(ms * 1_000_000)))
+    }
+
+    #[test]
+    fn single_results_are_batched_while_many_backends_come_up() {
+        assert_eq!(wait_after_result(2000, LEADER, Health::Up), Some(100));
+    }
+
+    #[test]
+    fn other_single_results_delay_nothing() {
+        assert_eq!(wait_after_result(1000, LEADER, Health::Up), Some(0));
+        assert_eq!(wait_after_result(2000, LEADER, Health::Down), Some(0));
+        // The next heartbeat would replace the results that wait.
+        assert_eq!(wait_after_result(2000, NodeId(2), Health::Up), Some(0));
+    }
 }

@@ -38,6 +38,11 @@ impl LocalHealth {
     /// Updates the state. `is_owned` tells whether this node owns the group of a backend.
     pub(super) fn update(&mut self, replica: &Replica, is_owned: impl Fn(BackendId) -> bool) {
         let (applied, now) = (&replica.applied_state, replica.now.monotonic);
+        // A standby can have thousands of results, and the search below holds up its heartbeats.
+        if applied.groups.iter().all(|group| group.owner != Some(replica.raft_id.node())) {
+            *self = LocalHealth::default();
+            return;
+        }
         let lease_core = replica.lock_lease_state_machine();
         let results = || lease_core.gossip().unreplicated_check_results().filter(|o| is_owned(o.backend));
         // A working leader that has nothing to commit is holding the results back on purpose.

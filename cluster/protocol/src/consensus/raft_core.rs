@@ -996,7 +996,8 @@ impl RaftStateMachine {
             &self.ownership_director.suspect_health_checks(&replica.applied_state, now),
         );
         let index = replica.raft.raft.raft_log.last_index() + 1;
-        let verdicts = self.health_states.states_to_propose(&replica.applied_state, &seen, index, now);
+        let me: NodeId = replica.raft_id.node();
+        let verdicts = self.health_states.states_to_propose(&replica.applied_state, &seen, me, index, now);
         if !verdicts.is_empty() && !self.leadership.propose(replica, Change::Health { verdicts }, "") {
             self.health_states.clear_pending_proposals();
         }

@@ -70,6 +70,48 @@ fn recovered_backend_gains_weight_in_steps() {
     assert!(matches!(m.expect_rejection(stale), Rejection::Superseded { .. }));
 }
 
+/// Lets one backend recover every 10 ms. Returns the number of moments at which steps were due, and the
+/// longest slow start.
+fn run_staggered_slow_starts(count: u8) -> (usize, Duration) {
+    let mut m = state_machine_with_service(|web| {
+        web.slow_start_ms = Some(9000);
+        let first = web.backends[0].clone();
+        web.backends.extend((0..count).map(|n| Backend {
+            name: format!("new{n}"),
+            address: [10, 9, 0, n + 1].into(),
+            ..first.clone()
+        }));
+    });
+    (0..count).for_each(|n| m.set_health(&format!("new{n}"), Health::Down));
+    let (mut timers, mut moments, mut longest_ms) = (Timers::new(), 0, 0);
+    for tick in 0..1500_u64 {
+        let now = Instant(tick * 10_000_000);
+        if tick < u64::from(count) {
+            m.set_health(&format!("new{tick}"), Health::Up);
+        }
+        let due = timers.update_from_state(&m.state, now, None).changes;
+        moments += usize::from(!due.is_empty());
+        due.into_iter().for_each(|change| assert!(m.apply_ok(change).changed));
+        assert_eq!(timers.update_from_state(&m.state, now, None).changes, []);
+        let oldest = (0..count).find(|n| m.backend_named(&format!("new{n}")).slow_start.is_some());
+        longest_ms = longest_ms.max(oldest.map_or(0, |n| (tick + 1 - u64::from(n)) * 10));
+    }
+    assert!(m.web_service().backends.iter().all(|backend| backend.slow_start.is_none()));
+    (moments, Duration::from_millis(longest_ms))
+}
+
+#[test]
+fn steps_of_many_slow_starts_are_batched() {
+    let (moments, longest) = run_staggered_slow_starts(200);
+    assert!(moments < 90, "600 steps were due at {moments} moments");
+    assert!(longest <= Duration::from_millis(10_500), "{longest:?}");
+}
+
+#[test]
+fn steps_of_few_slow_starts_are_punctual() {
+    assert_eq!(run_staggered_slow_starts(20), (60, Duration::from_secs(9)));
+}
+
 #[test]
 fn slow_start_ends_when_the_backend_becomes_unusable_or_the_setting_is_removed() {
     let mut m = state_machine_with_service(|web| web.slow_start_ms = Some(30_000));
