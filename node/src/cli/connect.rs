@@ -12,6 +12,7 @@ use komainu_config::node::{DEFAULT_NODE_FILE_PATH, DEFAULT_RUN_DIR, SOCKET_NAME}
 use komainu_config::{files, smart_quotes};
 use komainu_proto::MAX_MESSAGE_LEN;
 use komainu_proto::admin::admin_client::AdminClient;
+use komainu_proto::admin::{ApplyRequest, ChangeResponse};
 use komainu_proto::diagnostics::Warning;
 use komainu_state::time::unix_time_ms;
 use komainu_system::trust_store;
@@ -26,6 +27,8 @@ use super::secret_options::check_secret_file;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request. It is longer than a leader election followed by a commit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The additional time for each service of a submitted configuration, which the node and HAProxy must check.
+const CALL_TIME_PER_SERVICE: Duration = Duration::from_millis(40);
 /// The time limit for the start of any response, also in the loops that retry a call. It is longer than a login test.
 const RESPONSE_START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -88,6 +91,22 @@ impl Client {
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> Result<T, CliError> {
         self.call_within(CALL_TIMEOUT, call).await
+    }
+
+    /// Submits a configuration, and waits longer for a larger one. The inner result is the node's response.
+    ///
+    /// # Errors
+    /// The node does not respond in time.
+    pub async fn apply(
+        &self,
+        request: ApplyRequest,
+    ) -> Result<Result<ChangeResponse, tonic::Status>, CliError> {
+        let services: usize = request.document.as_ref().map_or(0, |document| document.services.len());
+        let limit: Duration = CALL_TIMEOUT + CALL_TIME_PER_SERVICE * services.try_into().unwrap_or(u32::MAX);
+        let mut admin: AdminClient<Channel> = self.admin_grpc_client.clone();
+        let call = async { Ok(tonic::Response::new(admin.apply(request).await)) };
+        let response = self.call_within(limit, call).await?;
+        Ok(response.map(tonic::Response::into_inner))
     }
 
     /// Returns whether the connection uses the local admin socket.

@@ -9,7 +9,7 @@ use komainu_proto::admin::{
 use komainu_proto::{domain, error_details};
 use komainu_view::json;
 use komainu_view::render::time;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 use super::CliError;
 use super::args::{ApplyArgs, ChangeOptions, ClientArgs};
@@ -91,12 +91,8 @@ pub async fn submit_configuration(
         confirm_within_ms: options.confirm_within.map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
     };
     let send = async |request: ApplyRequest| -> Result<ChangeResponse, CliError> {
-        let mut admin = client.admin_grpc_client.clone();
-        let status = match client
-            .await_response_with_timeout(async { Ok(Response::new(admin.apply(request).await)) })
-            .await?
-        {
-            Ok(response) => return Ok(response.into_inner()),
+        let status = match client.apply(request).await? {
+            Ok(response) => return Ok(response),
             Err(status) => status,
         };
         if options.dry_run {

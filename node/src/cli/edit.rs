@@ -134,8 +134,7 @@ pub(super) async fn dry_run(client: &Client, config: &Document) -> Result<Change
         client_format: komainu_proto::CLIENT_FORMAT,
         ..ApplyRequest::default()
     };
-    let mut admin = client.admin_grpc_client.clone();
-    client.await_response_with_timeout(admin.apply(request)).await
+    Ok(client.apply(request).await??)
 }
 
 /// Formats a validation error and removes the array indexes from its field path. For example,

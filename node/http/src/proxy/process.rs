@@ -45,6 +45,8 @@ const MAX_KEPT_HAPROXY_ALERTS: usize = 20;
 /// Time limit for a configuration check, which loads every certificate. The limit is shorter than
 /// the CLI's 20 s timeout, so that the user sees why the check failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// The additional time for each `backend` section. It is shorter than the CLI's for each service.
+const CHECK_TIME_PER_BACKEND: Duration = Duration::from_millis(35);
 
 /// Creates an in-memory file that contains `text`.
 ///
@@ -119,8 +121,10 @@ fn run_check(config: &str, files: &[&OwnedFd]) -> Result<Vec<HaproxyAlert>, Stri
         }
         Err(error) => return Err(format!("failed to start HAProxy: {error}")),
     };
-    let status = process.wait(CHECK_TIMEOUT).map_err(|error| match error.kind() {
-        io::ErrorKind::TimedOut => format!("HAProxy did not finish within {} s", CHECK_TIMEOUT.as_secs()),
+    let backends: u32 = config.matches("\nbackend ").count().try_into().unwrap_or(u32::MAX);
+    let limit: Duration = CHECK_TIMEOUT + CHECK_TIME_PER_BACKEND * backends;
+    let status = process.wait(limit).map_err(|error| match error.kind() {
+        io::ErrorKind::TimedOut => format!("HAProxy did not finish within {} s", limit.as_secs()),
         _ => format!("failed to wait for HAProxy: {error}"),
     })?;
     let mut messages = process.messages_after_exit();

@@ -218,7 +218,7 @@ async fn rename_preferred_node(
             client_format: komainu_proto::CLIENT_FORMAT,
             ..Default::default()
         };
-        client.await_response_with_timeout(client.admin_grpc_client.clone().apply(request)).await?;
+        client.apply(request).await??;
         output.print_progress(&format!(
             "changed prefer to {new}; change it in your own copy of the configuration too"
         ));
