@@ -1,7 +1,7 @@
 //! The client side of the peer gRPC service.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -38,13 +38,14 @@ pub(super) struct Connection {
 
 /// Sends requests to peers. Connections are opened on demand and cached.
 pub(super) struct Client {
+    own_address: SocketAddr,
     cipher: Arc<MessageCipher>,
     connections: Mutex<HashMap<SocketAddr, Connection>>,
 }
 
 impl Client {
-    pub(super) fn new(cipher: Arc<MessageCipher>) -> Client {
-        Client { cipher, connections: Mutex::default() }
+    pub(super) fn new(own_address: SocketAddr, cipher: Arc<MessageCipher>) -> Client {
+        Client { own_address, cipher, connections: Mutex::default() }
     }
 
     /// Sends a request to the node at `address`. After an error, the peer may or may not have
@@ -59,7 +60,7 @@ impl Client {
                 result => return result.map_err(|status| self.drop_failed_connection(address, &status)),
             }
         }
-        let connection = connect(address).await?;
+        let connection = connect(self.own_address, address).await?;
         self.cache_connection(address, connection.clone());
         self.send_request(connection, request)
             .await
@@ -102,10 +103,18 @@ impl Client {
 }
 
 /// Connects to a peer and fetches its session ID.
-pub(super) async fn connect(address: SocketAddr) -> Result<Connection, String> {
+///
+/// The connection comes from this node's cluster address, as the heartbeats do. The kernel could choose an address
+/// that is about to be removed, such as the old one after `node renumber`. The connection would then swallow
+/// messages until its keepalive fails.
+pub(super) async fn connect(own_address: SocketAddr, address: SocketAddr) -> Result<Connection, String> {
+    // An endpoint cannot bind an address that needs a scope ID.
+    let has_scope: bool = matches!(own_address, SocketAddr::V6(own) if own.scope_id() != 0);
+    let source: Option<IpAddr> = (!has_scope).then_some(own_address.ip());
     let failed = |e: &dyn std::fmt::Display| format!("{address}: {e}");
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|e| failed(&e))?
+        .local_address(source)
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)

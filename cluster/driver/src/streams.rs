@@ -42,6 +42,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The outgoing Raft message streams of a node.
 pub(super) struct RaftStreams {
     runtime: Handle,
+    own_address: SocketAddr,
     cluster_key: ClusterKey,
     event_sender: EventSender,
     send_queues_by_peer: HashMap<NodeId, (SocketAddr, mpsc::Sender<Message>)>,
@@ -49,9 +50,15 @@ pub(super) struct RaftStreams {
 }
 
 impl RaftStreams {
-    pub(super) fn new(runtime: Handle, key: ClusterKey, events: EventSender) -> RaftStreams {
+    pub(super) fn new(
+        runtime: Handle,
+        own_address: SocketAddr,
+        key: ClusterKey,
+        events: EventSender,
+    ) -> RaftStreams {
         RaftStreams {
             runtime,
+            own_address,
             cluster_key: key,
             event_sender: events,
             send_queues_by_peer: HashMap::new(),
@@ -94,6 +101,7 @@ impl RaftStreams {
         let (_, queue) = self.send_queues_by_peer.entry(to).or_insert_with(|| {
             let (queue, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
             let stream = RaftStreamTask {
+                own_address: self.own_address,
                 peer: to,
                 address,
                 cluster_key: self.cluster_key.clone(),
@@ -109,6 +117,7 @@ impl RaftStreams {
 
 /// The task that sends messages to one peer. It exits when its queue is closed.
 struct RaftStreamTask {
+    own_address: SocketAddr,
     peer: NodeId,
     address: SocketAddr,
     cluster_key: ClusterKey,
@@ -123,7 +132,7 @@ impl RaftStreamTask {
         let mut pause = INITIAL_BACKOFF;
         loop {
             let mut lost = first.is_some();
-            let reason = match connect(self.address).await {
+            let reason = match connect(self.own_address, self.address).await {
                 Ok(connection) => {
                     pause = INITIAL_BACKOFF;
                     lost = true;

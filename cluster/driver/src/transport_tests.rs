@@ -1,7 +1,7 @@
 //! Tests of the peer service and its clients over loopback: large messages, wrong keys and replayed
 //! traffic.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ use super::wire::{self, PeerRequest};
 use super::*;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The sender's cluster address. The kernel would choose 127.0.0.1 instead.
+const OWN_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9)), 7800);
 
 struct QueryLengthResponder;
 
@@ -78,7 +80,7 @@ fn test_message(index: u64, len: usize) -> Message {
 async fn messages_of_any_size_arrive_intact_and_in_order() {
     let (address, received, _closing) = start_peer_service().await;
     let (events, reported) = event_queue(64).unwrap();
-    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
+    let mut streams = RaftStreams::new(Handle::current(), OWN_ADDRESS, test_cluster_key(1), events);
     let sent: Vec<_> =
         [0, 1, 3_000_000, 512 << 10, 5].iter().zip(1..).map(|(&len, i)| test_message(i, len)).collect();
     let mut arrived = 0;
@@ -115,17 +117,33 @@ async fn streams_connect_before_the_first_message() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let address = listener.local_addr().expect("bound");
     let (events, _reported) = event_queue(64).unwrap();
-    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
+    let mut streams = RaftStreams::new(Handle::current(), OWN_ADDRESS, test_cluster_key(1), events);
     streams.set_peers(&[(NodeId(2), address)]);
     let connected = tokio::time::timeout(WAIT_TIMEOUT, listener.accept()).await;
     assert!(connected.is_ok_and(|c| c.is_ok()), "no connection was opened");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_and_requests_come_from_the_cluster_address() {
+    let listen = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (for_streams, for_requests) = (listen().await, listen().await);
+    let (events, _reported) = event_queue(64).unwrap();
+    let mut streams = RaftStreams::new(Handle::current(), OWN_ADDRESS, test_cluster_key(1), events);
+    streams.set_peers(&[(NodeId(2), for_streams.local_addr().unwrap())]);
+    let client = Client::new(OWN_ADDRESS, Arc::new(MessageCipher::new(&test_cluster_key(1)).unwrap()));
+    let address = for_requests.local_addr().unwrap();
+    tokio::spawn(async move { client.request(address, &[]).await });
+    for listener in [for_streams, for_requests] {
+        let (_, source) = tokio::time::timeout(WAIT_TIMEOUT, listener.accept()).await.unwrap().unwrap();
+        assert_eq!(source.ip(), OWN_ADDRESS.ip());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_is_replaced_once_when_a_silent_peer_returns() {
     let (address, received, _closing) = start_peer_service().await;
     let (events, _reported) = event_queue(64).unwrap();
-    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
+    let mut streams = RaftStreams::new(Handle::current(), OWN_ADDRESS, test_cluster_key(1), events);
     streams.set_peers(&[(NodeId(2), address)]);
     let replaced =
         [false, true, true, false, false].map(|is_silent| streams.reconnect_returned_peers(|_| is_silent));
@@ -138,15 +156,17 @@ async fn stream_is_replaced_once_when_a_silent_peer_returns() {
 async fn client_with_wrong_key_is_rejected() {
     let (address, received, _closing) = start_peer_service().await;
     let question = wire::encode_request(NodeId(2), &PeerRequest::Query(Bytes::from_static(b"abc")));
-    let client = Client::new(Arc::new(MessageCipher::new(&test_cluster_key(1)).expect("randomness")));
+    let client =
+        Client::new(OWN_ADDRESS, Arc::new(MessageCipher::new(&test_cluster_key(1)).expect("randomness")));
     let answer = client.request(address, &question).await.expect("is answered");
     assert_eq!(wire::decode_query_response(&answer), Ok(Bytes::from_static(b"2:3")));
-    let stranger = Client::new(Arc::new(MessageCipher::new(&test_cluster_key(2)).expect("randomness")));
+    let stranger =
+        Client::new(OWN_ADDRESS, Arc::new(MessageCipher::new(&test_cluster_key(2)).expect("randomness")));
     let error = stranger.request(address, &question).await.expect_err("the request must be rejected");
     assert!(error.contains("another key"), "{error}");
 
     let (events, reported) = event_queue(64).unwrap();
-    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(2), events);
+    let mut streams = RaftStreams::new(Handle::current(), OWN_ADDRESS, test_cluster_key(2), events);
     streams.send(NodeId(2), address, test_message(1, 10));
     assert!(matches!(next_event(&reported).await, Event::PeerUnreachable(NodeId(2))));
     assert!(received.is_empty());
@@ -155,7 +175,7 @@ async fn client_with_wrong_key_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replayed_requests_and_streams_are_rejected() {
     let (address, received, _closing) = start_peer_service().await;
-    let mut connection = connect(address).await.expect("connects");
+    let mut connection = connect(OWN_ADDRESS, address).await.expect("connects");
     let cipher = MessageCipher::new(&test_cluster_key(1)).expect("randomness");
     let question = wire::encode_request(NodeId(2), &PeerRequest::Query(Bytes::new()));
     let sealed =
@@ -201,7 +221,7 @@ async fn replayed_requests_and_streams_are_rejected() {
 async fn unreachable_peer_is_reported_and_reconnected() {
     let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("binds");
     let (events, reported) = event_queue(64).unwrap();
-    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
+    let mut streams = RaftStreams::new(Handle::current(), OWN_ADDRESS, test_cluster_key(1), events);
     streams.send(NodeId(2), address, test_message(1, 10));
     assert!(matches!(next_event(&reported).await, Event::PeerUnreachable(NodeId(2))));
     let (address, received, closing) = start_peer_service().await;
