@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ pub const HEADER_OF_OLD_BALANCER: &str = "x-old-balancer";
 const USER_COUNT: u32 = 30;
 const INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// A user waits this long for another one's connection to end. It is short, so that an outage still fails many users.
+const MAX_WAIT_FOR_TURN_MS: u32 = 300;
 
 /// What the users have seen since the previous step.
 #[derive(Debug, Default)]
@@ -40,7 +42,9 @@ impl Users {
     pub fn start(bed: &TestBed, ca_file: &Path) -> Users {
         let (tally, is_stopped) = (Arc::<Mutex<Tally>>::default(), Arc::<AtomicBool>::default());
         let tls = tls_config_with_ca(ca_file);
+        let turn = Arc::<Mutex<()>>::default();
         let start_user = |number: u32| {
+            let turn = Arc::clone(&turn);
             let (tally, is_stopped, tls) = (Arc::clone(&tally), Arc::clone(&is_stopped), Arc::clone(&tls));
             bed.client().spawn_thread("user", move || {
                 let mut user = User {
@@ -50,7 +54,9 @@ impl Users {
                 };
                 thread::sleep(INTERVAL * number);
                 while !is_stopped.load(Ordering::Relaxed) {
+                    let own_turn = wait_for_turn(&turn);
                     let result = user.request(&tls);
+                    drop(own_turn);
                     user.record(result, &mut tally.lock().unwrap());
                     thread::sleep(INTERVAL * USER_COUNT);
                 }
@@ -90,6 +96,12 @@ impl Drop for Users {
             println!("the users have seen since the previous step: {:?}", self.tally.lock());
         }
     }
+}
+
+/// A move closes every open connection. The steps allow one failure, so the users connect one after another.
+fn wait_for_turn(turn: &Mutex<()>) -> Option<MutexGuard<'_, ()>> {
+    (0..MAX_WAIT_FOR_TURN_MS)
+        .find_map(|_| turn.try_lock().inspect_err(|_| thread::sleep(Duration::from_millis(1))).ok())
 }
 
 struct User {
