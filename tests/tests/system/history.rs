@@ -38,6 +38,13 @@ fn send_requests_for(bed: &TestBed, seconds: u64) {
     });
 }
 
+/// A crash may cost the current interval: a node without its files begins it again, and may replace the peer's copy.
+fn wait_for_next_sample_interval() {
+    const INTERVAL_MS: u64 = 10_000;
+    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    std::thread::sleep(Duration::from_millis(INTERVAL_MS - now_ms % INTERVAL_MS));
+}
+
 fn report(bed: &TestBed, node: &str) -> Value {
     let report: Value = bed.cluster.run_cli_and_parse_json(node, &["report", "--service", "shop"]).unwrap();
     report["services"][0].clone()
@@ -85,6 +92,7 @@ fn find_slow_backend_after_restarts(seconds: u64) -> (TestBed, u64) {
             for file in std::fs::read_dir(bed.cluster.data_dir_path(node).join("traffic")).unwrap() {
                 std::fs::write(file.unwrap().path(), "damaged").unwrap();
             }
+            wait_for_next_sample_interval();
         }
         bed.cluster.start(node).unwrap();
         bed.cluster.wait_until_cluster_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
