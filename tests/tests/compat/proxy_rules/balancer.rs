@@ -16,12 +16,17 @@ use komainu_tests::{RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, configured_data_path,
 
 use super::backend::{BackendSocket, Backends};
 use super::client::{Certificates, Connection};
-use super::conversation::{ACME_TOKEN, ConnectionSettings, Conversation, Protocol};
+use super::conversation::{ACME_TOKEN, ConnectionSettings, Conversation, Protocol, Request};
+use super::http1::Response;
 use super::sites::{AUTH_PORT, CLIENT_HOST_NUMBERS, Feature, Listener, MAIN_HOST};
 use super::{document, observation};
 
 const NODE: &str = "lb1";
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+/// The starts of the responses with which HAProxy's parser rejects a request.
+const PARSER_REJECTIONS: [&str; 2] = ["HTTP/1.1 400 ", "HTTP/1.1 413 "];
+/// How often a request is repeated if its rejection may have been lost. A repeat can lose it too.
+const MAX_REPEATS: usize = 10;
 
 pub struct Balancer<'a> {
     cluster: Cluster,
@@ -104,9 +109,14 @@ impl<'a> Balancer<'a> {
             let connection = kept_connection.take().map_or_else(open, Ok);
             let mut connection = connection.unwrap_or_else(|error| panic!("{settings:?}: {error}"));
             self.backends.set_reply(&request.reply);
-            let response = connection.exchange(request, &request.target.replace(ACME_TOKEN, token));
+            let target = request.target.replace(ACME_TOKEN, token);
+            let mut response = connection.exchange(request, &target);
             let received = self.backends.take_received();
             let stays_open = response.as_ref().is_ok_and(|response| !response.ends_connection);
+            let was_closed = response.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock);
+            if was_closed && received.is_empty() {
+                response = self.find_lost_rejection(conversation, request, &target).map_or(response, Ok);
+            }
             if stays_open && !observation::is_rejected_upload(request, &received) {
                 kept_connection = Some(connection);
             }
@@ -117,6 +127,29 @@ impl<'a> Balancer<'a> {
             observations.push(text);
         }
         observations
+    }
+
+    /// Repeats a request that got no response, and returns the response if HAProxy's parser rejects the request.
+    ///
+    /// On a port with TLS passthrough, one frontend relays to another. The inner one closes as soon as it has sent
+    /// such a rejection. If the outer one then fails to write the rest of the request, HAProxy 3.0 drops the response.
+    fn find_lost_rejection(
+        &self,
+        conversation: &Conversation<'_>,
+        request: &Request,
+        target: &str,
+    ) -> Option<Response> {
+        let Conversation { listener, connection: settings, .. } = conversation;
+        if !listener.has_passthrough() || settings.protocol == Protocol::Http2 {
+            return None;
+        }
+        let repeat = |_| {
+            let mut connection = Connection::open(listener.vip(), settings, self.certificates).unwrap();
+            connection.exchange(request, target).ok()
+        };
+        let response = (0..MAX_REPEATS).find_map(repeat)?;
+        let is_rejection = PARSER_REJECTIONS.iter().any(|start| response.text.starts_with(start));
+        is_rejection.then_some(response)
     }
 
     /// Returns the number of services that are now in maintenance.

@@ -48,7 +48,7 @@ pub fn services(lab: &Lab, listeners: &[Listener], ca_pem: &str) -> Vec<Service>
                 backend_count,
             );
         }
-        if listener.features().any(|feature| matches!(feature, Feature::PassthroughNeighbour)) {
+        if listener.has_passthrough() {
             let keys = "[service.http]\nhosts = ['passed.example.com']\ntls_passthrough = true";
             add(&service_name(listener, listener.sites.len()), keys, 1);
         }

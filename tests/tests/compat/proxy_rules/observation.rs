@@ -8,10 +8,6 @@ use super::http1::Response;
 /// The line after which an observation has the client's side.
 pub const CLIENT_HEADING: &str = "the client received:\n";
 pub const TIMEOUT: &str = "nothing in time";
-/// If the proxy rejects a request without reading all of it, a reset can overtake the response.
-const RESET: &str = "the end of the connection, with unread data";
-/// The proxy reads at most this much of a request before it rejects the headers.
-const BUFFER_BYTES: usize = 32_768;
 /// Longer headers may reach the proxy in several parts.
 const SEGMENT_BYTES: usize = 1200;
 
@@ -25,7 +21,6 @@ pub fn describe(
     let response = match response {
         Ok(response) => &response.text,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => TIMEOUT,
-        Err(_) if exceeds_buffer(request) || is_rejected_upload(request, received) => RESET,
         Err(_) => "the end of the connection",
     };
     let mut text = format!("{}\n{CLIENT_HEADING}{response}", received.join("\n"));
@@ -52,15 +47,6 @@ pub fn describe(
     text
 }
 
-/// Returns whether the backends saw the same, and one client got a reset instead of the other's status 400.
-pub fn differ_by_reset(one: &str, other: &str) -> bool {
-    let (one_backends, one_client) = one.split_once(CLIENT_HEADING).unwrap();
-    let (other_backends, other_client) = other.split_once(CLIENT_HEADING).unwrap();
-    let clients = [one_client, other_client];
-    let has_rejection = clients.iter().any(|client| client.starts_with("HTTP/1.1 400 "));
-    one_backends == other_backends && has_rejection && clients.contains(&RESET)
-}
-
 /// Replaces the random parts of an ACME challenge.
 pub fn hide_challenge(text: &str, token: &str, response: &str) -> String {
     text.replace(response, ACME_RESPONSE).replace(token, ACME_TOKEN)
@@ -70,10 +56,6 @@ pub fn hide_challenge(text: &str, token: &str, response: &str) -> String {
 /// the whole body happens to have arrived.
 pub fn is_rejected_upload(request: &Request, received: &[String]) -> bool {
     request.body_length > 0 && !received.iter().any(|text| text.starts_with("be"))
-}
-
-fn exceeds_buffer(request: &Request) -> bool {
-    head_bytes(request) > BUFFER_BYTES
 }
 
 fn head_bytes(request: &Request) -> usize {

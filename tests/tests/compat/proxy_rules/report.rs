@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::conversation::{ACME_RESPONSE, Conversation};
-use super::observation::{CLIENT_HEADING, TIMEOUT, differ_by_reset};
+use super::observation::{CLIENT_HEADING, TIMEOUT};
 
 const MAX_SHOWN_DIFFERENCES: usize = 8;
 const MAX_SHOWN_LINES: usize = 40;
 const MAX_SHOWN_LINE_CHARACTERS: usize = 1200;
-/// About one response in 100,000 is lost to a reset. More of them would be a change of behaviour.
-const MAX_RESETS: usize = 1;
 const RETRY: &str = "retry";
 /// A run that lacks one of these outcomes has not exercised the rules.
 const EXPECTED_OUTCOMES: [&str; 14] = [
@@ -44,16 +42,11 @@ impl Report {
         current: &[Vec<String>],
     ) -> Report {
         let mut report = Report::default();
-        let mut resets = 0;
         for ((conversation, previous), current) in conversations.iter().zip(previous).zip(current) {
             previous.iter().for_each(|observation| report.count(observation));
             // The later requests of a connection can differ as a consequence.
             let is_wrong = |index: &usize| previous[*index] != current[*index];
             if let Some(index) = (0..previous.len()).find(is_wrong) {
-                if resets < MAX_RESETS && differ_by_reset(&previous[index], &current[index]) {
-                    resets += 1;
-                    continue;
-                }
                 report.differences.push(describe_difference(
                     conversation,
                     index,

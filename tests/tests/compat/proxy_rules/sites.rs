@@ -200,6 +200,10 @@ impl Listener {
         self.sites.iter().flat_map(|site| site.features.iter().copied())
     }
 
+    pub fn has_passthrough(&self) -> bool {
+        self.features().any(|feature| matches!(feature, Feature::PassthroughNeighbour))
+    }
+
     /// Returns a host name for each entry of `hosts`, and an unknown one for a default service.
     pub fn host_names(&self) -> Vec<String> {
         let of_site = |site: &Site| -> Vec<String> {
